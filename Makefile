@@ -87,7 +87,8 @@ test: build ## all but the slow tests; ONLY=p01 runs those with that in their na
 # can be fetched.
 lint: lint-scripts $(BUF) $(DENY) ## static checks of Rust, its documentation, BPF, scripts, the API and the dependencies
 	@$(INSTALL) rust linters clang
-	$(BPF_CC) - | cmp - $(BPF).o || { echo "$(BPF).o is not what clang-14 makes of its source: make bpf"; exit 1; }
+	for bpf in $(BPF); do $(BPF_CC) - | cmp - $$bpf.o || \
+	  { echo "$$bpf.o is not what clang-14 makes of its source: make bpf"; exit 1; }; done
 	@! test -x $(BUF) || { cd proto && $(BUF) lint && $(BUF) breaking --against released.binpb; }
 	@what="bans licenses sources"; \
 	  if timeout 60 $(DENY) fetch db 2>/dev/null; then what="$$what advisories"; else echo "left out: security advisories (cannot fetch the database)"; fi; \
@@ -196,7 +197,8 @@ acceptance: $(if $(ATM_PROGRAMS),,build) ## tests with the package and other pro
 GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::restart:: \
   addresses_routes_and_rules_move_with_the_lease the_kernel_of_a_server_decapsulates \
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well \
-  the_fast_path_carries_most_packets connections_are_judged flushes_on_tunnel_servers
+  the_fast_path_carries_most_packets connections_are_judged flushes_on_tunnel_servers \
+  server_role::flushed:: the_tunnel_reaches_only
 test-guest: build ## the tests that depend on the kernel, under Debian's own in qemu
 	@$(INSTALL) lab mail guest nfs-kernel-server
 	e2e=$$(cargo test $(CRATES) --test e2e --no-run --message-format json | \
@@ -301,15 +303,15 @@ docs: ## the documents as a searchable site, in target/site
 	  cargo install --locked --debug --root $(MDBOOK_DIR) mdbook@$(MDBOOK_VERSION)
 	packaging/site $(MDBOOK_DIR)/bin/mdbook $(TARGET)/site
 
-# The object is committed, so a build needs no clang. Its bytes depend on the version of clang.
-# Of the debug information, it keeps only the BTF types, which describe a map to the loader.
-BPF = dataplane/bpf/src/atm.bpf
+# The objects are committed, so a build needs no clang. Their bytes depend on the version of clang.
+# Of the debug information, they keep only the BTF types, which describe a map to the loader.
+BPF = $(basename $(wildcard dataplane/bpf/src/*.bpf.c))
 BPF_CC = clang-14 -target bpfel -mcpu=v2 -O2 -ffreestanding -fno-strict-aliasing -Wall -Wextra -Werror \
-  -idirafter /usr/include/$$(gcc -print-multiarch) -g -fdebug-compilation-dir=. -c $(BPF).c -o - | \
+  -idirafter /usr/include/$$(gcc -print-multiarch) -g -fdebug-compilation-dir=. -c $$bpf.c -o - | \
   llvm-objcopy-14 --strip-debug --remove-section=.BTF.ext --remove-section=.rel.BTF.ext -
-bpf: ## compiles the BPF object, which is committed
+bpf: ## compiles the BPF objects, which are committed
 	@$(INSTALL) clang
-	$(BPF_CC) $(BPF).o && chmod -x $(BPF).o
+	for bpf in $(BPF); do $(BPF_CC) $$bpf.o && chmod -x $$bpf.o || exit; done
 
 record-release: $(BUF) build ## records the protocols, names and files that later builds must accept
 	@$(INSTALL) lab bird2 python

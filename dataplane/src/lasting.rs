@@ -135,7 +135,11 @@ fn detach_notes(program: Lasting, stale: impl Fn(&Note) -> bool) -> io::Result<V
 }
 
 /// Detaches the `stale` filters at one hook of a link, and returns whether it had any.
-fn detach_filters(link: &Link, egress: bool, stale: impl Fn(&Filter) -> bool) -> io::Result<bool> {
+pub(crate) fn detach_filters(
+    link: &Link,
+    egress: bool,
+    stale: impl Fn(&Filter) -> bool,
+) -> io::Result<bool> {
     let found = Vec::from_iter(tc::filters(link.index, egress)?.into_iter().filter(stale));
     for filter in &found {
         detach_filter(&link.name, egress, filter.priority, filter.handle)?;

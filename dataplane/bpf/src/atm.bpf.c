@@ -6,47 +6,16 @@
 // and the fast path forwards the flow's other ordinary packets the same way. The hashing maps
 // record where the core would send a busy service's other TCP segments (ADR-0034). All remaining
 // packets for the cluster go to user space unchanged.
-//
-// Packets are accessed only through helpers, and little is kept on the stack. Without CAP_PERFMON,
-// the verifier refuses pointer comparisons and offsets that differ between two branches, and adds a
-// barrier after each store to the stack.
 
-#include <linux/bpf.h>
-#include <linux/if_ether.h>
-#include <linux/if_packet.h>
-#include <linux/in.h>
-#include <linux/ip.h>
-#include <linux/ipv6.h>
-#include <linux/pkt_cls.h>
-#include <linux/tcp.h>
-#include <linux/udp.h>
-#include <stdbool.h>
-#include <stddef.h>
+#include "basics.bpf.h"
 
-#define SEC(name) __attribute__((section(name), used))
-#define INLINE static inline __attribute__((always_inline))
 // Keeps `atm_filter` within 20 KiB, which older kernels allow a socket (`net.core.optmem_max`).
 #define CALLED static __attribute__((noinline))
-#define HELPER(type, name, ...) static type (*const name)(__VA_ARGS__) = (void *)BPF_FUNC_##name
-#define copy __builtin_memcpy
-#define swap16 __builtin_bswap16
-// `condition ? first : second` for two fields. It reads both, because the compiler would otherwise
-// choose between their offsets.
-#define CHOOSE(condition, first, second) ({ \
-	const typeof(first) one = *(const volatile typeof(first) *)&(first); \
-	const typeof(second) other = *(const volatile typeof(second) *)&(second); \
-	(condition) ? one : other; \
-})
 
-HELPER(void *, map_lookup_elem, void *, const void *);
 HELPER(__u64, ktime_get_boot_ns, void);
 HELPER(__u32, get_prandom_u32, void);
 HELPER(long, redirect, __u32, __u64);
-HELPER(long, skb_load_bytes, void *, __u32, void *, __u32);
-HELPER(long, skb_load_bytes_relative, void *, __u32, void *, __u32, __u32);
-HELPER(long, skb_store_bytes, void *, __u32, const void *, __u32, __u64);
 HELPER(long, skb_adjust_room, void *, __s32, __u32, __u64);
-HELPER(long, l4_csum_replace, void *, __u32, __u64, __u64, __u64);
 HELPER(__u64, xdp_get_buff_len, void *);
 HELPER(long, xdp_load_bytes, void *, __u32, void *, __u32);
 HELPER(long, xdp_store_bytes, void *, __u32, const void *, __u32);
@@ -60,8 +29,6 @@ HELPER(__u64, ringbuf_query, void *, __u64);
 #define DONT_FRAGMENT 0x4000
 #define OUTER_TTL 64
 #define SEGMENT_MIN 48
-#define FRAGMENT_OFFSET 0x1fff
-#define FRAGMENT_OFFSET6 0xfff8
 #define NEIGHBOUR_ADVERTISEMENT 136
 // These constants must match those in dataplane/src/port/vlan.rs.
 #define VLAN_ID_MASK 0x0fff
@@ -246,10 +213,6 @@ struct source {
 	__u8 protocol, port[2], zero;
 };
 
-struct map {
-	__u32 type, key_size, value_size, max_entries, flags;
-};
-
 SEC("maps") struct map atm_shared = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct shared), 1, BPF_F_MMAPABLE };
 SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct work), 1, 0 };
 // The fence builds its key in this map rather than on the stack. Without CAP_PERFMON, the verifier
@@ -302,7 +265,6 @@ struct {
 		NUMBER(map_flags, BPF_F_NO_PREALLOC);
 	} *values[];
 } atm_entries SEC(".maps");
-SEC("license") char atm_license[] = "Apache-2.0";
 
 INLINE void *only(void *map)
 {

@@ -25,17 +25,12 @@ HELPER(long, sk_release, void *);
 #define REHEARSAL 0x4155
 
 #define PROBE_PORT 0xffff
-#define MORE_FRAGMENTS 0x2000
-#define MORE_FRAGMENTS6 1
-// The IPv6 extension headers that a packet for a service can sensibly have (RFC 8200, section 4.1).
-#define EXTENSIONS_MAX 5
 #define ARP_OPERATION 6
 #define ARP_SENDER 14
 #define ARP_REQUEST 1
 #define ECHO_REQUEST 8
 #define ECHO_REQUEST6 128
 #define SECOND_NS 1000000000ull
-enum { FIN = 1, SYN = 2, RST = 4, PSH = 8, ACK = 16 };
 
 // A value of `atm_guarded`. The bits and the layout must match guard.rs.
 enum { HIDDEN = 1, FLOATS = 2, OWN = 4, OUTBOUND = 8 };
@@ -126,12 +121,6 @@ INLINE bool load_ip(struct __sk_buff *skb, struct packet *packet, bool pulled)
 INLINE bool load_addresses(struct __sk_buff *skb, struct packet *packet)
 {
 	return load_ip(skb, packet, false);
-}
-
-INLINE bool is_extension(__u8 kind)
-{
-	return kind == IPPROTO_HOPOPTS || kind == IPPROTO_ROUTING || kind == IPPROTO_DSTOPTS ||
-	       kind == IPPROTO_FRAGMENT;
 }
 
 // Skips the extension headers that the core skips. Without CAP_PERFMON, the verifier accepts no

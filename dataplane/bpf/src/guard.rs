@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
+use aya::Ebpf;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{HashMap, MapData, MapError};
-use aya::{Ebpf, Pod};
 
 use crate::bypass::address_key;
-use crate::{FenceKey, FlowKeyBytes, Kernel, flatten_error, take_map};
+use crate::mirror::{Hashed, Mirror, Store};
+use crate::{FenceKey, FlowKeyBytes, Kernel, take_map};
 
 /// Ranges of ports, each as the IP protocol, the first port and the last.
 pub type PortSet = Vec<(u8, u16, u16)>;
@@ -57,7 +58,6 @@ pub(crate) struct GuardMaps {
     last_set: u32,
 }
 
-type Hashed<K, V> = Mirror<HashMap<MapData, K, V>, K, V>;
 type Trie = LpmTrie<MapData, [u8; 20], u32>;
 
 impl GuardMaps {
@@ -140,52 +140,6 @@ impl Kernel {
             .filter(|(_, [expires, _])| *expires < now);
         for key in Vec::from_iter(expired.map(|(key, _)| key)) {
             let _is_gone = direct.remove(&key);
-        }
-    }
-}
-
-/// A map of the kernel, with a copy of its contents.
-struct Mirror<M, K, V> {
-    map: M,
-    contents: BTreeMap<K, V>,
-}
-
-impl<M: Store<K, V>, K: Copy + Ord, V: Copy + PartialEq> Mirror<M, K, V> {
-    const fn new(map: M) -> Self {
-        let contents = BTreeMap::new();
-        Self { map, contents }
-    }
-
-    fn add(&mut self, wanted: &BTreeMap<K, V>) -> io::Result<()> {
-        for (key, value) in wanted {
-            if self.contents.get(key) != Some(value) {
-                self.map.set(*key, Some(*value)).map_err(flatten_error)?;
-                self.contents.insert(*key, *value);
-            }
-        }
-        Ok(())
-    }
-
-    fn prune(&mut self, wanted: &BTreeMap<K, V>) -> io::Result<()> {
-        let keys = self.contents.keys().copied();
-        for key in Vec::from_iter(keys.filter(|key| !wanted.contains_key(key))) {
-            self.map.set(key, None).map_err(flatten_error)?;
-            self.contents.remove(&key);
-        }
-        Ok(())
-    }
-}
-
-trait Store<K, V> {
-    /// Writes a value, or removes the key.
-    fn set(&mut self, key: K, value: Option<V>) -> Result<(), MapError>;
-}
-
-impl<K: Pod, V: Pod> Store<K, V> for HashMap<MapData, K, V> {
-    fn set(&mut self, key: K, value: Option<V>) -> Result<(), MapError> {
-        match value {
-            Some(value) => self.insert(key, value, 0),
-            None => self.remove(&key),
         }
     }
 }

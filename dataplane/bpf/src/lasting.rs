@@ -79,29 +79,39 @@ impl Kernel {
     ) -> io::Result<()> {
         let mut programs = self.programs.lock();
         let program = programs.get(lasting.name(), SchedClassifier::load)?;
-        let _there_is_one = tc::qdisc_add_clsact(interface);
-        let (hook, handle) = (hook(lasting.is_egress()), lasting.handle().into());
-        let options = TcAttachOptions::Netlink(NlOptions {
-            priority,
-            handle,
-            classid: None,
-        });
-        let link = program
-            .attach_to_link(SchedClassifierLink::attached(
-                interface, hook, priority, handle, None,
-            )?)
-            .or_else(|_missing| program.attach_with_options(interface, hook, options))
-            .map_err(flatten_error)?;
-        // Dropping the link would detach the filter. Forgetting it leaks no memory or descriptor.
-        std::mem::forget(program.take_link(link).map_err(flatten_error)?);
-        // An `ingress` qdisc accepts egress filters, but runs them on incoming frames.
-        if lasting.is_egress()
-            && detach_filter(interface, false, priority, lasting.handle()).is_ok()
-        {
-            return Err(io::Error::other(
-                "replace its qdisc `ingress` with `clsact`",
-            ));
-        }
-        Ok(())
+        let (egress, handle) = (lasting.is_egress(), lasting.handle());
+        attach_filter(program, interface, egress, priority, handle)
     }
+}
+
+/// Attaches a program as the tc filter whose handle is `number`, or replaces that without a gap.
+pub(crate) fn attach_filter(
+    program: &mut SchedClassifier,
+    interface: &str,
+    egress: bool,
+    priority: u16,
+    number: u32,
+) -> io::Result<()> {
+    let _there_is_one = tc::qdisc_add_clsact(interface);
+    let (hook, handle) = (hook(egress), number.into());
+    let options = TcAttachOptions::Netlink(NlOptions {
+        priority,
+        handle,
+        classid: None,
+    });
+    let link = program
+        .attach_to_link(SchedClassifierLink::attached(
+            interface, hook, priority, handle, None,
+        )?)
+        .or_else(|_missing| program.attach_with_options(interface, hook, options))
+        .map_err(flatten_error)?;
+    // Dropping the link would detach the filter. Forgetting it leaks no memory or descriptor.
+    std::mem::forget(program.take_link(link).map_err(flatten_error)?);
+    // An `ingress` qdisc accepts egress filters, but runs them on incoming frames.
+    if egress && detach_filter(interface, false, priority, number).is_ok() {
+        return Err(io::Error::other(
+            "replace its qdisc `ingress` with `clsact`",
+        ));
+    }
+    Ok(())
 }

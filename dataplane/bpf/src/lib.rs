@@ -8,6 +8,8 @@
 //! shows first packets to its firewall (ADR-0054). All need CAP_BPF and CAP_NET_ADMIN. The fast
 //! path and the bypass need Linux 6.1, and the others 5.10. Times are nanoseconds of this process's
 //! CLOCK_BOOTTIME.
+//!
+//! A `tunnel` server loads `tunnel.bpf.c` instead (ADR-0058).
 
 mod bypass;
 mod fence;
@@ -15,10 +17,12 @@ mod guard;
 mod handshakes;
 mod hashing;
 mod lasting;
+mod mirror;
 mod screen;
 mod shared;
 pub mod tcx;
 pub mod testing;
+mod tunnel;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -45,6 +49,7 @@ pub use hashing::ReportBytes;
 pub use lasting::Lasting;
 pub use screen::{SCREEN_MARK, SCREEN_PRIORITIES};
 use shared::{SharedField, SharedPage};
+pub use tunnel::{DropCounters, TunnelDrops, TunnelObject, TunnelProgram, TunnelRules};
 
 /// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass. It is
 /// small, because other programs each act on some of the bits from 0x80 up.
@@ -517,6 +522,7 @@ mod tests {
             if testing::lacks_bpf() {
                 return;
             }
+            TunnelObject::load().unwrap();
             let kernel = Kernel::load(0, 0).unwrap();
             let mut programs = kernel.programs.lock();
             load_all(&mut programs, |name| {
@@ -526,10 +532,16 @@ mod tests {
                 load_all(&mut programs, |name| {
                     FAST_PATH.iter().any(|it| name.starts_with(it))
                 });
+                let filter = programs.object.program("atm_filter").unwrap();
+                let size = filter.info().unwrap().size_translated().unwrap();
+                assert!(size <= SOCKET_FILTER_MAX, "atm_filter has {size} bytes");
             }
         });
         tried.join().unwrap();
     }
+
+    /// Before Linux 6.9, a socket's filter must fit `net.core.optmem_max` of 20 KiB, with a header.
+    const SOCKET_FILTER_MAX: u32 = 20 * 1024 - 256;
 
     /// The beginnings of the names of the programs that need Linux 6.1.
     const FAST_PATH: [&str; 4] = ["atm_filter", "atm_forward", "atm_rehearse", "atm_xdp"];

@@ -61,22 +61,8 @@ pub(crate) fn add_private_network(
 ) -> io::Result<()> {
     let link = links()?.into_iter().find(|it| it.name == link);
     let link = link.ok_or(io::ErrorKind::NotFound)?.index;
-    let add = |to: IpAddr, prefix_len, kind, scope| {
-        let mut route = RouteMessage::default();
-        let header = &mut route.header;
-        (header.address_family, header.destination_prefix_length) =
-            (family(to.is_ipv6()), prefix_len);
-        (header.protocol, header.kind, header.scope) = (RouteProtocol::Kernel, kind, scope);
-        route.attributes = vec![
-            RouteAttribute::Table(LOCAL_TABLE),
-            RouteAttribute::Destination(route_address(to)),
-            RouteAttribute::Oif(link),
-            RouteAttribute::PrefSource(route_address(source)),
-        ];
-        apply(NewRoute(route), CREATE)
-    };
     if source.is_ipv4() {
-        add(source, 32, RouteType::Local, RouteScope::Host)?;
+        ensure_local_route(link, source)?;
     } else {
         let mut address = address_message(link, source, 128);
         address.header.flags |= AddressHeaderFlags::Nodad;
@@ -84,13 +70,40 @@ pub(crate) fn add_private_network(
     }
     // The kernel rejects a new IPv6 address as a source for some milliseconds.
     for _ in 0..1000 {
-        let added = add(network, prefix_len, RouteType::Unicast, RouteScope::Link);
+        let kind = (RouteType::Unicast, RouteScope::Link);
+        let added = add_route(link, (network, prefix_len), kind, source);
         if unless(libc::EINVAL, added)? {
             return Ok(());
         }
         thread::sleep(Duration::from_millis(2));
     }
     Err(io::ErrorKind::TimedOut.into())
+}
+
+/// Makes the kernel accept packets for an IPv4 address that no link has, while this link exists.
+pub(crate) fn ensure_local_route(link: u32, address: IpAddr) -> io::Result<()> {
+    let kind = (RouteType::Local, RouteScope::Host);
+    unless(libc::EEXIST, add_route(link, (address, 32), kind, address)).map(drop)
+}
+
+/// Adds a route to the table `local`.
+fn add_route(
+    link: u32,
+    (to, prefix_len): (IpAddr, u8),
+    (kind, scope): (RouteType, RouteScope),
+    source: IpAddr,
+) -> io::Result<()> {
+    let mut route = RouteMessage::default();
+    let header = &mut route.header;
+    (header.address_family, header.destination_prefix_length) = (family(to.is_ipv6()), prefix_len);
+    (header.protocol, header.kind, header.scope) = (RouteProtocol::Kernel, kind, scope);
+    route.attributes = vec![
+        RouteAttribute::Table(LOCAL_TABLE),
+        RouteAttribute::Destination(route_address(to)),
+        RouteAttribute::Oif(link),
+        RouteAttribute::PrefSource(route_address(source)),
+    ];
+    apply(NewRoute(route), CREATE)
 }
 
 /// Moves the links that `is_meant` selects by name from one device group to another.

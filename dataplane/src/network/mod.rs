@@ -45,11 +45,11 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags, connect, recv, send};
 use tracing::debug;
 
-pub(crate) use change::add_private_network;
 pub use change::{
     KernelTunnel, add_tunnel, add_vip, change_group, ensure_address, remove_link, remove_vip,
     set_down, set_mtu, set_up,
 };
+pub(crate) use change::{add_private_network, ensure_local_route};
 pub use hairpin_routes::{HairpinRoutes, WrittenRoutes};
 pub use table::RouteTable;
 use table::{ROUTES_MAX, TableFull};

@@ -1,4 +1,4 @@
-//! The policy rule that closes a server's tunnel while `nft flush ruleset` has removed its filter.
+//! The policy rule that closes the tunnel of a server without BPF while its filter is flushed.
 //!
 //! Without the filter, tunnel packets could reach any port, and new connections would get an MSS
 //! that does not fit the tunnel. Senders repeat what the rule drops. Most packets of established

@@ -592,6 +592,7 @@ mod tests {
                 },
                 mss,
                 kernel_tunnel,
+                has_programs: false,
             }));
         };
         host.on(|| {
@@ -602,15 +603,17 @@ mod tests {
                 (Devices::IpipAndSit, "10.1.0.1"),
                 (Devices::Ip6tnl, "2001:db8::1"),
             ] {
-                let atm = [atm.parse().unwrap()];
-                put(
-                    &vips,
-                    Some(TunnelFilter {
-                        atms: &atm,
-                        devices,
-                    }),
-                );
-                put(&vips, Some(TunnelFilter { atms: &[], devices }));
+                let endpoint = atm.parse().unwrap();
+                for atms in [&[endpoint][..], &[]] {
+                    put(
+                        &vips,
+                        Some(TunnelFilter {
+                            atms,
+                            devices,
+                            endpoint,
+                        }),
+                    );
+                }
             }
         });
     }

@@ -432,7 +432,6 @@ fn a_block_holds_at_a_floating_address_and_across_a_restart() {
     });
 }
 
-/// The tunnel drops packets until its table is back, and the server may reject them with ICMP.
 #[test]
 fn flushes_on_tunnel_servers_break_no_connection() {
     let cluster = start!(Spec::healthy(1, 2));

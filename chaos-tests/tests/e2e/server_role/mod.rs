@@ -1,6 +1,7 @@
 //! The server role against a real kernel.
 
 mod encapsulator;
+mod flushed;
 mod hosts;
 mod kills;
 mod nat;
@@ -15,6 +16,7 @@ use chaos_tests::lab::skipped;
 use node::real_server::role::{
     Decapsulation, Drift, Method, Plan, ServerRole, ServerRoleError, ServicePorts, clean_up, start,
 };
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use hosts::{CLIENT, EXISTING_VIP, EXISTING_VIP6, Hosts, SERVER, SERVER6, VIP, VIP2, VIP6};
 
@@ -51,6 +53,19 @@ async fn start_or_skip(plan: Plan) -> Option<ServerRole> {
         }
         Err(error) => panic!("{error}"),
     }
+}
+
+/// Like [`start_or_skip`], as the first use of a runtime, whose threads inherit the capabilities.
+async fn start_with(has_bpf: bool, plan: Plan) -> Option<ServerRole> {
+    let all = capabilities(None).unwrap();
+    let mut held = all;
+    if !has_bpf {
+        held.effective -= CapabilitySet::BPF | CapabilitySet::SYS_ADMIN;
+    }
+    set_capabilities(None, held).unwrap();
+    let role = start_or_skip(plan).await;
+    set_capabilities(None, all).unwrap();
+    role
 }
 
 #[test]
@@ -276,10 +291,9 @@ fn without_the_capability_the_refusal_names_it() {
     let before = lab.snapshot();
     let error = lab.on_server(async || {
         // This affects only the calling thread, which exits afterwards.
-        let mut held = rustix::thread::capabilities(None).unwrap();
-        held.effective
-            .remove(rustix::thread::CapabilitySet::NET_ADMIN);
-        rustix::thread::set_capabilities(None, held).unwrap();
+        let mut held = capabilities(None).unwrap();
+        held.effective.remove(CapabilitySet::NET_ADMIN);
+        set_capabilities(None, held).unwrap();
         start(plan(&lab)).await.unwrap_err()
     });
     assert!(

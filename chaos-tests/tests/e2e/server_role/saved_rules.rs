@@ -12,7 +12,7 @@ use super::hosts::{CLIENT, CLIENT6, Hosts, VIP, VIP2, VIP6};
 use super::tunnel::until;
 use super::{plan, start_or_skip};
 
-fn load(lab: &Hosts, rules: &str) {
+pub(super) fn load(lab: &Hosts, rules: &str) {
     let file = lab.state_dir().with_file_name("nftables.conf");
     std::fs::write(&file, rules).unwrap();
     lab.exec("serv1", &["nft", "-f", file.to_str().unwrap()]);
@@ -27,7 +27,8 @@ fn every_saved_ruleset_loads_at_boot_and_over_every_other() {
         Some((Devices::IpipAndSit, CLIENT)),
         Some((Devices::Ip6tnl, CLIENT6)),
     ];
-    let saved = tunnels.map(|tunnel| {
+    let kinds = tunnels.into_iter().flat_map(|it| [(it, false), (it, true)]);
+    let saved = kinds.map(|(tunnel, has_programs)| {
         let atms = Vec::from_iter(tunnel.map(|(_, atm)| atm));
         let atms = atms.as_slice();
         let rules = ruleset(&ServerRules {
@@ -38,7 +39,12 @@ fn every_saved_ruleset_loads_at_boot_and_over_every_other() {
                 v4: 1440,
                 v6: Some(1420),
             },
-            kernel_tunnel: tunnel.map(|(devices, _)| TunnelFilter { atms, devices }),
+            kernel_tunnel: tunnel.map(|(devices, endpoint)| TunnelFilter {
+                atms,
+                devices,
+                endpoint,
+            }),
+            has_programs,
         });
         let rules = [rules, probe_timeouts(), filtered_mark(), arp_ruleset(&vips)];
         load(&lab, &rules.concat());
@@ -48,7 +54,7 @@ fn every_saved_ruleset_loads_at_boot_and_over_every_other() {
         assert_eq!(lab.server("nft list ruleset"), saved);
         saved
     });
-    for rules in saved {
+    for rules in Vec::from_iter(saved) {
         load(&lab, &rules);
     }
 }

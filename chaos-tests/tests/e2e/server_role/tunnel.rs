@@ -20,19 +20,25 @@ use super::encapsulator::{Checksums, Encapsulator, TunnelSender};
 use super::hosts::{
     CLIENT, CLIENT6, EXISTING_VIP, Hosts, SERVER, SERVER6, VIP, VIP2, VIP6, client,
 };
-use super::{plan, start_or_skip};
+use super::{plan, start_or_skip, start_with};
 use crate::bare_lab;
 use crate::common::retry;
 
 /// The outer address, the VIP, and the MSS that fits an MTU of 1500 (ADR-0009).
-const COMBINATIONS: [(IpAddr, IpAddr, u16); 4] = [
+pub(super) const COMBINATIONS: [(IpAddr, IpAddr, u16); 4] = [
     (SERVER, VIP, 1440),
     (SERVER, VIP6, 1420),
     (SERVER6, VIP, 1420),
     (SERVER6, VIP6, 1400),
 ];
 
-fn plan_to(lab: &Hosts, server: IpAddr) -> Plan {
+pub(super) fn with_and_without_bpf() -> impl Iterator<Item = ((IpAddr, IpAddr, u16), bool)> {
+    COMBINATIONS
+        .into_iter()
+        .flat_map(|it| [(it, true), (it, false)])
+}
+
+pub(super) fn plan_to(lab: &Hosts, server: IpAddr) -> Plan {
     Plan {
         address: server,
         atms: vec![client(server)],
@@ -73,7 +79,7 @@ fn a_client_reaches_the_vip_through_each_tunnel_and_the_answer_comes_directly() 
 }
 
 /// Echoes 400 kB over one connection, and checks the MSS, the packet sizes and the counters.
-fn tcp(
+pub(super) fn tcp(
     lab: &Hosts,
     role: &ServerRole,
     (server, vip, mss): (IpAddr, IpAddr, u16),
@@ -180,26 +186,31 @@ fn a_reply_into_the_tunnel_is_routed_by_the_mark_of_its_sender() {
         let Some(role) = start_or_skip(plan(&lab)).await else {
             return;
         };
-        let socket = UdpSocket::bind((VIP, 5353)).unwrap();
-        setsockopt(&socket, sockopt::Mark, &51_820).unwrap();
-        let info = nix::libc::in_pktinfo {
-            ipi_ifindex: if_nametoindex("atmtun0").unwrap().cast_signed(),
-            ipi_spec_dst: nix::libc::in_addr {
-                s_addr: bare_lab::VIP.to_bits().to_be(),
-            },
-            ipi_addr: nix::libc::in_addr { s_addr: 0 },
-        };
-        let to = SockaddrStorage::from(SocketAddr::new(CLIENT, 4000));
-        let (reply, info) = (IoSlice::new(b"?"), ControlMessage::Ipv4PacketInfo(&info));
-        let (socket, flags) = (socket.as_raw_fd(), MsgFlags::empty());
-        sendmsg(socket, &[reply], &[info], flags, Some(&to)).unwrap();
+        reply_into_the_tunnel();
         assert_eq!(client.recv_from(&mut [0]).unwrap().1.ip(), VIP);
         role.stop().await.unwrap();
     });
 }
 
+/// Sends a datagram from the VIP to the client's port 4000, as WireGuard does.
+pub(super) fn reply_into_the_tunnel() {
+    let socket = UdpSocket::bind((VIP, 5353)).unwrap();
+    setsockopt(&socket, sockopt::Mark, &51_820).unwrap();
+    let info = nix::libc::in_pktinfo {
+        ipi_ifindex: if_nametoindex("atmtun0").unwrap().cast_signed(),
+        ipi_spec_dst: nix::libc::in_addr {
+            s_addr: bare_lab::VIP.to_bits().to_be(),
+        },
+        ipi_addr: nix::libc::in_addr { s_addr: 0 },
+    };
+    let to = SockaddrStorage::from(SocketAddr::new(CLIENT, 4000));
+    let (reply, info) = (IoSlice::new(b"?"), ControlMessage::Ipv4PacketInfo(&info));
+    let (socket, flags) = (socket.as_raw_fd(), MsgFlags::empty());
+    sendmsg(socket, &[reply], &[info], flags, Some(&to)).unwrap();
+}
+
 /// Builds a datagram from the client's port 4000, whole or as two fragments.
-fn datagram(vip: IpAddr, port: u16, data: &[u8], in_two: bool) -> Vec<Vec<u8>> {
+pub(super) fn datagram(vip: IpAddr, port: u16, data: &[u8], in_two: bool) -> Vec<Vec<u8>> {
     // The offset, the More Fragments flag and the bytes of each fragment.
     let parts = |payload: &[u8]| {
         [
@@ -269,12 +280,12 @@ fn port_unreachable(vip: IpAddr, port: u16) -> Vec<u8> {
 fn the_tunnel_reaches_only_the_ports_of_services() {
     const DATA: &[u8] = &[7; 40];
     let Some(lab) = Hosts::start() else { return };
-    for (server, vip, _) in COMBINATIONS {
+    for ((server, vip, _), has_bpf) in with_and_without_bpf() {
         lab.on_server(async || {
-            let Some(mut role) = start_or_skip(plan_to(&lab, server)).await else {
+            let Some(mut role) = start_with(has_bpf, plan_to(&lab, server)).await else {
                 return;
             };
-            let what = format!("{vip} in {server}");
+            let what = format!("{vip} in {server}, BPF: {has_bpf}");
             let send = |packets: Vec<Vec<u8>>| {
                 lab.on("client", || {
                     let sender = TunnelSender::to(server);
@@ -312,40 +323,6 @@ fn the_tunnel_reaches_only_the_ports_of_services() {
             role.stop().await.unwrap();
         });
     }
-}
-
-#[test]
-fn a_flush_of_nftables_opens_no_port_to_the_tunnel() {
-    let Some(lab) = Hosts::start() else { return };
-    let before = lab.server("ip rule");
-    for (server, vip, _) in COMBINATIONS {
-        lab.on_server(async || {
-            // The test never polls `keep`, so only an update restores the table.
-            let Some(mut role) = start_or_skip(plan_to(&lab, server)).await else {
-                return;
-            };
-            let send = |data: &[u8]| {
-                let packet = datagram(vip, 2222, data, false).concat();
-                lab.on("client", || TunnelSender::to(server).send(&packet));
-            };
-            let private = bound(|| UdpSocket::bind((vip, 2222)));
-            private.set_read_timeout(Some(SETTLE_MAX)).unwrap();
-            lab.server("nft flush ruleset");
-            send(b"too early");
-            if role.decapsulation() == Decapsulation::Process {
-                until_counted(&role, server, |it| it.delivered == 1);
-            }
-
-            let mut more = plan_to(&lab, server);
-            more.ports.udp = 2222.into();
-            role.update(more).await.unwrap();
-            send(b"now");
-            let length = private.recv(&mut [0; 100]).unwrap();
-            assert_eq!(length, 3, "{vip} in {server}");
-            role.stop().await.unwrap();
-        });
-    }
-    assert_eq!(lab.server("ip rule"), before);
 }
 
 /// Builds an IP header without a payload, for ICMP or ICMPv6.
@@ -386,7 +363,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 return;
             };
             if role.decapsulation() == Decapsulation::Kernel {
-                skipped("the kernel decapsulates, and nftables counts");
+                skipped("the kernel decapsulates, and counts fewer reasons");
                 return role.stop().await.unwrap();
             }
             let (to_server4, to_server6) = (packet(CLIENT, SERVER), packet(CLIENT6, SERVER6));
@@ -507,7 +484,7 @@ fn an_ipv6_vip_that_comes_later_serves_connections() {
 
 /// Retries `bind` until the port is free. A child forked by another test holds a copy of every
 /// socket until it calls exec, so a closed socket may briefly keep its port.
-fn bound<T>(bind: impl Fn() -> std::io::Result<T>) -> T {
+pub(super) fn bound<T>(bind: impl Fn() -> std::io::Result<T>) -> T {
     let bind = || bind().map_err(|error| error.to_string());
     retry("a free port", bind)
 }
@@ -524,7 +501,11 @@ pub(super) fn until(holds: impl Fn() -> bool, state: impl Fn() -> String) {
     retry("a condition", check);
 }
 
-fn until_counted(role: &ServerRole, server: IpAddr, holds: impl Fn(TunnelCounters) -> bool) {
+pub(super) fn until_counted(
+    role: &ServerRole,
+    server: IpAddr,
+    holds: impl Fn(TunnelCounters) -> bool,
+) {
     let state = || format!("{server}: {:?}", role.counters());
     until(|| holds(role.counters()), state);
 }

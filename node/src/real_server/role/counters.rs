@@ -2,11 +2,10 @@
 
 use super::packet::Discard;
 
-/// Tunnel packet counters since the role started. Each packet is either delivered or counted under
-/// one drop reason.
+/// Tunnel packet counters since the role started. A packet has at most one drop reason.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct TunnelCounters {
-    /// Packets delivered to this host's network stack.
+    /// Packets delivered to the tunnel device, whose filter may still drop them.
     pub delivered: u64,
     /// Delivered packets whose TCP or UDP checksum was left incomplete by checksum offload or
     /// receive offload.
@@ -30,6 +29,8 @@ pub struct TunnelCounters {
     pub inner_total_length: u64,
     /// Packets dropped because the inner destination is not a VIP.
     pub inner_destination: u64,
+    /// Packets dropped because the inner packet is not for the port of a service.
+    pub inner_port: u64,
     /// Packets dropped because the tunnel device is down or was removed.
     pub tunnel_refused: u64,
     /// Packets that the kernel dropped because the receive buffer was full.
@@ -39,7 +40,7 @@ pub struct TunnelCounters {
 impl TunnelCounters {
     /// Returns every counter with its name, in a fixed order.
     #[must_use]
-    pub fn named(&self) -> [(&'static str, u64); 12] {
+    pub fn named(&self) -> [(&'static str, u64); 13] {
         [
             ("delivered", self.delivered),
             (
@@ -54,6 +55,7 @@ impl TunnelCounters {
             ("inner_header_length", self.inner_header_length),
             ("inner_total_length", self.inner_total_length),
             ("inner_destination", self.inner_destination),
+            ("inner_port", self.inner_port),
             ("tunnel_refused", self.tunnel_refused),
             ("receive_buffer_full", self.receive_buffer_full),
         ]

@@ -6,15 +6,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dataplane::network::{self, Link, Network};
-use model::server::nft::{
-    Devices, ServerRules, TunnelFilter, arp_ruleset, filtered_mark, probe_timeouts, ruleset,
-};
+use model::server::nft::arp_ruleset;
 use model::server::{Mss, SERVER_GROUP, can_be_vip};
-use tokio::sync::OnceCell;
 
 use super::error::refused;
 use super::{LOOPBACK, Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX, sysctl};
-use crate::host::filter::{NftTable, is_supported};
+use crate::host::filter::NftTable;
 
 /// A snapshot of this host's links and addresses.
 pub(super) struct HostNetwork {
@@ -45,6 +42,16 @@ impl HostNetwork {
     pub(super) fn has_address(&self, link: &Link, address: IpAddr) -> bool {
         let mut all = self.network.addresses_of(link.index);
         all.any(|found| found.address == address)
+    }
+
+    /// Returns the link that has this address.
+    pub(super) fn link_with(&self, address: IpAddr) -> Option<&Link> {
+        let found = self
+            .network
+            .addresses
+            .iter()
+            .find(|it| it.address == address)?;
+        self.network.links.iter().find(|it| it.index == found.link)
     }
 
     /// Adds a VIP to `lo`, and waits up to two seconds until the kernel accepts packets for it.
@@ -142,36 +149,6 @@ impl HostNetwork {
         model::server::tunnel_mtu(self.interface.mtu, plan.address, plan.has_ipv6())
     }
 
-    /// Installs the nftables rules for `plan`, and closes the tunnel whenever they are missing.
-    pub(super) async fn install_rules(
-        &self,
-        table: &NftTable,
-        plan: &Plan,
-        kernel: Option<Devices>,
-    ) -> Result<(), ServerRoleError> {
-        let rules = ServerRules {
-            vips: &plan.vips,
-            dnat_vips: &plan.dnat_vips,
-            ports: &plan.ports,
-            mss: self.mss(plan)?,
-            kernel_tunnel: kernel.map(|devices| TunnelFilter {
-                atms: &plan.atms,
-                devices,
-            }),
-        };
-        static HAS_TIMEOUTS: OnceCell<bool> = OnceCell::const_new();
-        let (mut text, check) = (ruleset(&rules), || is_supported(probe_timeouts()));
-        if !plan.dnat_vips.is_empty() && *HAS_TIMEOUTS.get_or_init(check).await {
-            text += &probe_timeouts();
-        }
-        // The kernel's IPv4 tunnels need no policy rule: they get packets only from the table.
-        if matches!(kernel, Some(Devices::Ipip | Devices::IpipAndSit)) {
-            return Ok(table.put(text).await?);
-        }
-        table.put(text + &filtered_mark()).await?;
-        keep_tunnel_rule(true).await.map(drop)
-    }
-
     /// Suppresses ARP for `vips`. Floating addresses are handled by the fence instead, because an
     /// ATM's kernel must answer ARP for the floating addresses that the ATM owns (ADR-0030).
     pub(super) async fn filter_arp(&self, table: &NftTable, vips: &[IpAddr]) {
@@ -206,16 +183,6 @@ pub(super) async fn network() -> Result<Network, ServerRoleError> {
         action: "list the links and addresses".to_owned(),
         source,
     })
-}
-
-/// Installs or removes the policy rule that drops unfiltered tunnel packets. Returns whether
-/// anything changed.
-pub(super) async fn keep_tunnel_rule(is_wanted: bool) -> Result<bool, ServerRoleError> {
-    let kept = tokio::task::spawn_blocking(move || network::keep_tunnel_rule(is_wanted)).await;
-    let kept = kept.unwrap_or_else(|error| Err(error.into()));
-    kept.map_err(refused(format!(
-        "change the policy rule for {TUNNEL_DEVICE}"
-    )))
 }
 
 pub(super) fn set_up(link: &str) -> Result<(), ServerRoleError> {

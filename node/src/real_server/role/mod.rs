@@ -29,6 +29,7 @@ mod host;
 mod journal;
 mod nat;
 mod packet;
+mod rules;
 mod sys;
 mod sysctl;
 mod tunnel;
@@ -56,6 +57,7 @@ use host::{HostNetwork, set_up};
 use journal::{Journal, JournalFile, LoadedJournal};
 use model::server::nft::{ARP_TABLE, TABLE};
 use packet::Filter;
+use rules::Rules;
 use tunnel::TunnelEndpoint;
 use undo::undo_journal;
 
@@ -124,10 +126,10 @@ pub struct ServerRole {
     schedule: Schedule,
 }
 
-/// The role's nftables tables.
+/// The role's nftables tables, and the programs that go with the tunnel's.
 #[derive(Debug)]
 struct Tables {
-    tunnel: NftTable,
+    tunnel: Rules,
     arp: NftTable,
 }
 
@@ -281,7 +283,10 @@ impl ServerRole {
             decapsulation.set_filter(Filter::new(&self.plan.vips, &self.plan.atms))?;
         }
         if self.journal.table {
-            host.install_rules(&self.tables.tunnel, &self.plan, self.tunnel.in_kernel())
+            let kernel = self.tunnel.in_kernel();
+            self.tables
+                .tunnel
+                .install(&self.plan, &host, kernel)
                 .await?;
         }
         let old_and_new = [&self.plan.vips[..], &removed].concat();
@@ -310,7 +315,7 @@ impl ServerRole {
     pub async fn keep(&self) -> Drift {
         let item = tokio::select! {
             drift = watch::watch(self) => return drift,
-            () = self.tables.tunnel.keep() => "the packet filter",
+            () = self.tables.tunnel.table.keep() => "the packet filter",
             () = self.tables.arp.keep() => "the ARP filter",
             () = self.hairpin_routes.keep() => "the hairpin routes",
         };
@@ -383,18 +388,23 @@ impl ServerRole {
         }
     }
 
-    /// Returns the tunnel's packet counters. With kernel decapsulation only `delivered` is set, and
-    /// drops are counted in the nftables table `inet atm_server`.
+    /// Returns the tunnel's packet counters. On a host without BPF, the nftables table
+    /// `inet atm_server` counts what it drops.
     #[must_use]
     pub fn counters(&self) -> TunnelCounters {
-        match &self.tunnel {
+        let mut counters = match &self.tunnel {
             TunnelEndpoint::None => TunnelCounters::default(),
             TunnelEndpoint::Kernel(_) => TunnelCounters {
                 delivered: self.tunnel.received_by_kernel(),
                 ..TunnelCounters::default()
             },
             TunnelEndpoint::Process(decapsulation) => decapsulation.counters(),
-        }
+        };
+        let drops = self.tables.tunnel.drops();
+        counters.outer_source += drops.outer_source;
+        counters.inner_destination += drops.inner_destination;
+        counters.inner_port += drops.inner_port;
+        counters
     }
 }
 
@@ -429,7 +439,7 @@ async fn change(
 /// cannot race with an `nft` that outlived a killed process.
 fn tables(journal_file: &JournalFile) -> Result<Tables, ServerRoleError> {
     Ok(Tables {
-        tunnel: NftTable::new(TABLE, Some(journal_file.share()?)),
+        tunnel: Rules::new(NftTable::new(TABLE, Some(journal_file.share()?))),
         arp: NftTable::new(ARP_TABLE, Some(journal_file.share()?)),
     })
 }

@@ -14,8 +14,8 @@ use super::decapsulate::Decapsulator;
 use super::error::refused;
 use super::host::{HostNetwork, set_up};
 use super::packet::Filter;
+use super::rules::Rules;
 use super::{Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
-use crate::host::filter::NftTable;
 
 #[derive(Debug)]
 pub(super) enum TunnelEndpoint {
@@ -24,16 +24,16 @@ pub(super) enum TunnelEndpoint {
     Process(Decapsulator),
 }
 
-/// Creates the tunnel devices, installs the nftables rules and starts decapsulation.
+/// Creates the tunnel devices, installs their rules and starts decapsulation.
 pub(super) async fn open(
     plan: &Plan,
     host: &HostNetwork,
-    table: &NftTable,
+    rules: &Rules,
 ) -> Result<TunnelEndpoint, ServerRoleError> {
     let kernel = in_kernel(plan, host)?;
     let configure_devices = async {
         prepare(names(kernel), plan, host)?;
-        host.install_rules(table, plan, kernel).await?;
+        rules.install(plan, host, kernel).await?;
         names(kernel).iter().copied().try_for_each(set_up)
     };
     if let Some(devices) = kernel {
@@ -122,7 +122,7 @@ impl TunnelEndpoint {
 }
 
 /// Returns the names of the kernel's tunnel devices, or of the TUN device if `kernel` is `None`.
-fn names(kernel: Option<Devices>) -> &'static [&'static str] {
+pub(super) fn names(kernel: Option<Devices>) -> &'static [&'static str] {
     match kernel {
         Some(Devices::IpipAndSit) => &[TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4],
         Some(Devices::Ipip | Devices::Ip6tnl) | None => &[TUNNEL_DEVICE],

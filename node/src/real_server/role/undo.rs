@@ -5,8 +5,9 @@ use model::server::SERVER_GROUP;
 use model::server::nft::{ARP_TABLE, TABLE};
 
 use super::error::refused;
-use super::host::{keep_tunnel_rule, network};
+use super::host::network;
 use super::journal::{Journal, JournalFile};
+use super::rules::{detach_programs, keep_tunnel_rule};
 use super::{LOOPBACK, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, Tables, sysctl};
 use crate::host::filter::NftTable;
 
@@ -49,12 +50,16 @@ pub(super) async fn undo_journal(
         undone.note(left, || format!("device group {SERVER_GROUP} emptied"));
     }
     if journal.table {
+        undone.note(detach_programs().await, || {
+            "BPF filters of the tunnel removed".to_owned()
+        });
         undone.note(keep_tunnel_rule(false).await, || {
             format!("policy rule for {TUNNEL_DEVICE} removed")
         });
-        undone.note(tables.tunnel.remove().await.map_err(Into::into), || {
-            format!("nft table {TABLE} removed")
-        });
+        undone.note(
+            tables.tunnel.table.remove().await.map_err(Into::into),
+            || format!("nft table {TABLE} removed"),
+        );
     }
     // Restore in reverse order, so that `all` regains its reverse path filter before any interface
     // loses its own.

@@ -122,7 +122,10 @@ async fn repair(role: &ServerRole) -> Result<Option<Drift>, ServerRoleError> {
     if role.journal.table {
         // Reinstall the rules, because their MSS depends on the interface's MTU. Nothing is written
         // if they are unchanged.
-        host.install_rules(&role.tables.tunnel, &role.plan, role.tunnel.in_kernel())
+        let kernel = role.tunnel.in_kernel();
+        role.tables
+            .tunnel
+            .install(&role.plan, &host, kernel)
             .await?;
     }
     Ok(None)

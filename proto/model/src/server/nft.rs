@@ -24,6 +24,9 @@ pub const ARP_TABLE: &str = "arp atm_arp";
 /// Peer port.
 pub const PROBE_ZONE: u16 = 7410;
 
+/// The place of the chain `steer`, after all chains of the host's own firewall.
+const STEER_HOOK: &str = "input priority 1000000";
+
 /// The parameters of the server's nftables table.
 #[derive(Clone, Debug)]
 pub struct ServerRules<'a> {
@@ -38,6 +41,9 @@ pub struct ServerRules<'a> {
     /// The filter for tunnel packets, set only if the kernel decapsulates. It enforces the same
     /// checks as user-space decapsulation.
     pub kernel_tunnel: Option<TunnelFilter<'a>>,
+    /// Whether BPF programs filter the tunnel (ADR-0058). The table then drops nothing that a newer
+    /// configuration could admit, so an old copy does no harm.
+    pub has_programs: bool,
 }
 
 /// Restricts the senders that the kernel's tunnel devices accept.
@@ -48,6 +54,8 @@ pub struct TunnelFilter<'a> {
     pub atms: &'a [IpAddr],
     /// The tunnel devices that belong to the server role.
     pub devices: Devices,
+    /// The address at which the packets arrive.
+    pub endpoint: IpAddr,
 }
 
 /// The kernel tunnel devices that decapsulate packets on a server.
@@ -92,23 +100,69 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
     }
     text += "  }\n";
     if let Some(tunnel) = rules.kernel_tunnel {
-        let in_ipv6 = tunnel.devices == Devices::Ip6tnl;
-        text += "  counter inner_destination { }\n  counter outer_source { }\n";
-        text += &if in_ipv6 {
-            set("atms6", "ipv6_addr", tunnel.atms) + &sender_filter(tunnel, &v4, &v6)
-        } else {
-            set("atms", "ipv4_addr", tunnel.atms) + &steering(tunnel, &v4, &v6)
+        text += &match tunnel.devices {
+            Devices::Ip6tnl => set("atms6", "ipv6_addr", tunnel.atms),
+            Devices::Ipip | Devices::IpipAndSit => set("atms", "ipv4_addr", tunnel.atms),
         };
-        text += "  chain tunnel {\n    type filter hook prerouting priority raw; policy accept;\n";
-        for inside in ["ip daddr != @vips", "ip6 daddr != @vips6"] {
-            text += &format!(
-                "    iifname {{ \"{TUNNEL_DEVICE}\", \"{TUNNEL_DEVICE_6IN4}\" }} {inside} counter name \
-                 inner_destination drop\n"
-            );
-        }
-        text += "  }\n";
+        text += &match rules.has_programs {
+            true => tunnel_marking(tunnel, &v4, &v6),
+            false => tunnel_filter(tunnel, &v4, &v6),
+        };
     }
-    text + &port_filter(rules.ports) + &reply_router() + &dnat_guard(rules.dnat_vips) + "}\n"
+    if !rules.has_programs {
+        text += &port_filter(rules.ports);
+    }
+    text + &reply_router() + &dnat_guard(rules.dnat_vips) + "}\n"
+}
+
+/// Returns the chains that admit only the ATMs' packets for a VIP to the kernel's tunnel.
+fn tunnel_filter(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> String {
+    let mut text = "  counter inner_destination { }\n  counter outer_source { }\n".to_owned();
+    text += &match tunnel.devices {
+        Devices::Ip6tnl => sender_filter(tunnel, v4, v6),
+        Devices::Ipip | Devices::IpipAndSit => steering(tunnel, v4, v6),
+    };
+    text += "  chain tunnel {\n    type filter hook prerouting priority raw; policy accept;\n";
+    for inside in ["ip daddr != @vips", "ip6 daddr != @vips6"] {
+        text += &format!(
+            "    iifname {{ \"{TUNNEL_DEVICE}\", \"{TUNNEL_DEVICE_6IN4}\" }} {inside} counter name \
+             inner_destination drop\n"
+        );
+    }
+    text + "  }\n"
+}
+
+/// Returns the chains that work with the program `atm_steer`. The host's firewall must see the real
+/// destination and may overwrite the mark, so they undo the steering before it, and repeat both
+/// after it. A bridge may have run the prerouting chains before that program.
+fn tunnel_marking(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> String {
+    let chain = |name: &str, hook: &str, rules: &str| {
+        format!("  chain {name} {{\n    type filter hook {hook}; policy accept;\n{rules}  }}\n")
+    };
+    let mark = format!("meta mark set meta mark | {FILTERED_MARK:#x}");
+    if tunnel.devices == Devices::Ip6tnl {
+        let rule = format!("    ip6 saddr @atms6 meta l4proto {{ 4, 41 }} {mark}\n");
+        return chain("steer", STEER_HOOK, &rule);
+    }
+    let (steered, real) = (format!("ip daddr {TUNNEL_LOCAL}"), tunnel.endpoint);
+    let from = if tunnel.atms.is_empty() {
+        ""
+    } else {
+        " ip saddr @atms"
+    };
+    let mut undo = format!("    {steered} ip frag-off & 0x3fff != 0 ip daddr set {real}\n");
+    let mut steer = String::new();
+    for (protocol, field, vips) in inner_destinations(v4, v6) {
+        let ours = format!("ip protocol {protocol} {field} {vips}{from}");
+        undo += &format!("    {steered} {ours} ip daddr set {real}\n");
+        steer += &format!("    {ours} {mark} ip daddr set {TUNNEL_LOCAL}\n");
+    }
+    [
+        chain("unsteer", "prerouting priority -1000", &undo),
+        chain("unsteer_bridged", "input priority -1000", &undo),
+        chain("steer", STEER_HOOK, &steer),
+    ]
+    .concat()
 }
 
 /// Returns the chains for VIPs that a program such as kube-proxy translates (ADR-0049).
@@ -245,8 +299,7 @@ pub fn element_changes(table: &str, old: &str, new: &str) -> Option<String> {
 ///
 /// The chain runs after reassembly, and after the host's own firewall has seen the real address.
 fn steering(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> String {
-    let mut text =
-        "  chain steer {\n    type filter hook input priority 1000000; policy accept;\n".to_owned();
+    let mut text = format!("  chain steer {{\n    type filter hook {STEER_HOOK}; policy accept;\n");
     for (protocol, field, vips) in inner_destinations(v4, v6) {
         let ours = format!("    ip protocol {protocol} {field} {vips}");
         if tunnel.atms.is_empty() {
@@ -390,7 +443,9 @@ mod tests {
             kernel_tunnel: Some(TunnelFilter {
                 atms: &addresses(atms),
                 devices,
+                endpoint: "10.1.0.11".parse().unwrap(),
             }),
+            has_programs: false,
         })
     }
 
@@ -416,6 +471,7 @@ mod tests {
             ports: &ports(),
             mss: BOTH,
             kernel_tunnel: None,
+            has_programs: false,
         });
         let (clamps, filter) = text.split_once("  counter inner_port").unwrap();
         assert!(
@@ -438,6 +494,7 @@ mod tests {
             ports: &ports(),
             mss: Mss { v4: 1440, v6: None },
             kernel_tunnel: None,
+            has_programs: false,
         });
         assert!(!only_v4.contains("ip6 saddr"), "{only_v4}");
     }

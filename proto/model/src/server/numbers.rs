@@ -14,8 +14,7 @@ pub const TUNNEL_DEVICE: &str = "atmtun0";
 pub const TUNNEL_DEVICE_6IN4: &str = "atmtun1";
 
 /// The local address of the kernel's IPv4 tunnel devices. The address is reserved (RFC 1112 §4) and
-/// not assigned to any interface, so the devices receive only packets that the server's nftables
-/// table redirects to it.
+/// not assigned to any interface, so the devices receive only packets that are steered to it.
 pub const TUNNEL_LOCAL: Ipv4Addr = Ipv4Addr::new(240, 65, 84, 77);
 
 /// The `arp_ignore` values that suppress ARP replies for a VIP on `lo` (ip-sysctl.rst). Value 2 is
@@ -38,7 +37,7 @@ pub const ARP_ANNOUNCE: i32 = 2;
 /// afterwards. A policy rule needs both, because wg-quick's mark and the gate's contain one each.
 pub const ROUTING_MARK: u32 = 0x30;
 
-/// The packet mark bit with which a tunnel packet that has passed our filter is routed.
+/// The packet mark bit of a tunnel packet that has passed one of our checks.
 pub const FILTERED_MARK: u32 = 0x40;
 
 /// The device group of a server's interface. The ARP filter applies only to that group, so a copy

@@ -146,7 +146,9 @@ impl SetupScript<'_> {
             kernel_tunnel: Some(TunnelFilter {
                 atms: self.senders,
                 devices: Devices::needed(part.address, self.has_ipv6()),
+                endpoint: part.address,
             }),
+            has_programs: false,
         })))
     }
 
