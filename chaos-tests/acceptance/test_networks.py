@@ -265,11 +265,12 @@ class HostRules(Case):
         reloads = site.spawn(active, "sh", "-ec", "for n in 1 2 3 4 5; do sleep 2;"
                              f"nft flush ruleset; sleep 1; nft -f {saved}; done")
         with site.inside("client"), socket.create_connection((VIP, 80), 5) as held:
-            held.sendall(b"GET / HTTP/1.0\r\n")
+            # One long header, because HAProxy refuses a request with more than 101.
+            held.sendall(b"GET / HTTP/1.0\r\nA: ")
             while reloads.poll() is None:
                 self.assert_both_serve("client")
-                held.sendall(b"A: b\r\n")
-            held.sendall(b"\r\n")
+                held.sendall(b"b")
+            held.sendall(b"\r\n\r\n")
             self.assertIn(b" 200 ", held.recv(100))
         self.assertEqual(reloads.returncode, 0)
 

@@ -266,12 +266,6 @@ struct {
 	} *values[];
 } atm_entries SEC(".maps");
 
-INLINE void *only(void *map)
-{
-	__u32 first = 0;
-	return map_lookup_elem(map, &first);
-}
-
 // Folds a sum of words into 16 bits (RFC 1071, section 2).
 INLINE __u16 fold(__u64 sum)
 {

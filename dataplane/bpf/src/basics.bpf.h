@@ -49,6 +49,12 @@ struct map {
 
 SEC("license") char atm_license[] = "Apache-2.0";
 
+INLINE void *only(void *map)
+{
+	__u32 first = 0;
+	return map_lookup_elem(map, &first);
+}
+
 INLINE bool is_extension(__u8 kind)
 {
 	return kind == IPPROTO_HOPOPTS || kind == IPPROTO_ROUTING || kind == IPPROTO_DSTOPTS ||

@@ -66,7 +66,7 @@ impl Kernel {
                 0 => (TcpListener::bind(address)?.into(), "atm_admit_tcp"),
                 _ => (UdpSocket::bind(address)?.into(), "atm_admit_udp"),
             };
-            // With any NAT table, the kernel takes packets away from a socket that is not transparent.
+            // With any NAT table, the kernel gives packets only to a transparent socket.
             SockRef::from(&socket).set_ip_transparent_v4(true)?;
             self.attach_socket_filter(filter, socket.as_fd())?;
             screen

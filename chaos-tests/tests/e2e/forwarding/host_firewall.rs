@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use chaos_tests::lab::{LINES_PORT, format_mac};
+use chaos_tests::lines::ChurnReport;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::Flow;
 use dataplane_bpf::Lasting;
@@ -369,17 +370,7 @@ fn no_way_of_saving_flushing_or_restoring_a_ruleset_hurts() {
         ),
     );
     wait_for_openings(&churn, 300);
-    let report = churn.finish();
-    assert_eq!(
-        [
-            report.refused,
-            report.unanswered,
-            report.talks_broken,
-            report.talks_unanswered
-        ],
-        [0; 4],
-        "{report:?}"
-    );
+    assert_all_served(&churn.finish());
     assert_unbroken(lines);
     wait("no stale table", || {
         !cluster
@@ -435,6 +426,8 @@ fn a_block_holds_at_a_floating_address_and_across_a_restart() {
 #[test]
 fn flushes_on_tunnel_servers_break_no_connection() {
     let cluster = start!(Spec::healthy(1, 2));
+    let log = cluster.wait_for_log("serv1", "in the server role");
+    assert!(lacks_bpf() || !log.contains("no BPF programs"), "{log}");
     let (lines, churn) = (
         cluster.flowing_lines(4),
         cluster.fallible().churn(100, 1).unwrap(),
@@ -448,7 +441,12 @@ fn flushes_on_tunnel_servers_break_no_connection() {
         });
         wait_for_openings(&churn, churn.snapshot().opened + 20);
     }
-    let report = churn.finish();
+    assert_all_served(&churn.finish());
+    assert_unbroken(lines);
+}
+
+#[track_caller]
+fn assert_all_served(report: &ChurnReport) {
     assert_eq!(
         [
             report.refused,
@@ -459,5 +457,4 @@ fn flushes_on_tunnel_servers_break_no_connection() {
         [0; 4],
         "{report:?}"
     );
-    assert_unbroken(lines);
 }

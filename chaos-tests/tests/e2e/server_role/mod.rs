@@ -59,8 +59,9 @@ async fn start_or_skip(plan: Plan) -> Option<ServerRole> {
 async fn start_with(has_bpf: bool, plan: Plan) -> Option<ServerRole> {
     let all = capabilities(None).unwrap();
     let mut held = all;
+    held.effective -= CapabilitySet::PERFMON | CapabilitySet::SYS_ADMIN;
     if !has_bpf {
-        held.effective -= CapabilitySet::BPF | CapabilitySet::SYS_ADMIN;
+        held.effective -= CapabilitySet::BPF;
     }
     set_capabilities(None, held).unwrap();
     let role = start_or_skip(plan).await;
