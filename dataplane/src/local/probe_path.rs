@@ -92,6 +92,8 @@ struct ProbeTargets {
     /// The source and time of the latest UDP reply that did not come from the VIP, by alias and
     /// port.
     wrong_sources: HashMap<SocketAddr, (IpAddr, Instant)>,
+    /// The index and the MAC address that each interface had when the path was opened.
+    links: Vec<(u32, MacAddr)>,
     /// Set when the forwarding thread has stopped.
     ended: bool,
 }
@@ -127,7 +129,10 @@ impl ProbePath {
             }
             other => other?,
         }
-        let targets = Arc::default();
+        let targets = Arc::new(Mutex::new(ProbeTargets {
+            links: ports.iter().map(|port| (port.link, port.mac)).collect(),
+            ..ProbeTargets::default()
+        }));
         let forwarder = ProbeForwarder {
             tun,
             ports,
@@ -143,6 +148,17 @@ impl ProbePath {
     /// deletes the TUN device.
     pub fn is_open(&self) -> bool {
         !self.0.lock().ended
+    }
+
+    /// Returns whether an interface has been recreated, or has a new MAC address. This blocks.
+    pub fn is_stale(&self) -> bool {
+        network::links().is_ok_and(|all| {
+            let now = all
+                .iter()
+                .map(|it| (it.index, it.mac.unwrap_or(MacAddr::ZERO)));
+            let now = Vec::from_iter(now);
+            self.0.lock().links.iter().any(|it| !now.contains(it))
+        })
     }
 
     /// Returns the source of a UDP reply that arrived after `since` from an address other than the

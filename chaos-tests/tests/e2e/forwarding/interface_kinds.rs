@@ -2,6 +2,7 @@
 //! re-creation under traffic.
 
 use std::fs;
+use std::time::Duration;
 
 use chaos_tests::lab::{LINES_PORT, Lab, LabError, skipped};
 
@@ -171,4 +172,41 @@ fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
         retry("a host firewall on the new interface", guarded);
     }
     assert_unbroken(lines);
+}
+
+#[test]
+fn health_checks_reach_the_vip_soon_after_their_interface_is_recreated() {
+    require_lab!();
+    let cluster = Spec::healthy(1, 1)
+        .checks_every(Duration::from_secs(1))
+        .start();
+    let (atm, server) = (
+        cluster.host("atm1").address(),
+        cluster.host("serv1").address(),
+    );
+    // A check acknowledges only if the server's reply has reached it.
+    let checks = format!("ip saddr {atm} ip daddr != {server} tcp sport 61000-65534 tcp flags ack");
+    let wait_for_a_check = || {
+        cluster.filter(&["serv1"], "input", &format!("{checks} counter"));
+        retry("a check at the VIP", || {
+            let rules = cluster.exec_line("serv1", "nft list table inet fw");
+            ensure(!rules.contains("packets 0 "), rules)
+        });
+        cluster.unfilter(&["serv1"]);
+    };
+    wait_for_a_check();
+    let commands = format!(
+        "addr flush dev eth0\nlink set eth0 down\nlink set eth0 name phy\nlink set phy arp off up\n\
+         link add link phy name eth0 type macvlan mode bridge\naddr add {atm}/24 dev eth0\n\
+         link set eth0 up"
+    );
+    let lab = cluster.lab();
+    ip(
+        lab,
+        &lab.record().host("atm1").unwrap().namespace,
+        &commands,
+    )
+    .unwrap();
+    cluster.shell("serv1", "ip neigh flush all");
+    wait_for_a_check();
 }

@@ -103,12 +103,9 @@ impl Checks {
                 .extend((!self.is_local(spec)).then_some((vip, until)));
             // Recreate the probe path, in case another program has reconfigured the TUN device.
             // That interrupts all checks at VIPs, so a single lost check is no reason.
-            if path
-                .opened
-                .is_some_and(|at| at.max(since).elapsed() >= RECREATE_AFTER)
-            {
-                block_in_place(|| path.open = None);
-            }
+            let is_due = |at: Instant| at.max(since).elapsed() >= RECREATE_AFTER;
+            let is_due = path.opened.is_some_and(is_due);
+            block_in_place(|| drop(path.open.take_if(|it| is_due || it.is_stale())));
         }
         Ok(())
     }
