@@ -1,5 +1,7 @@
 //! A block lasts until the last of its bans ends, also across the restart of a lone ATM.
 
+use std::time::Duration;
+
 use chaos_tests::nemesis::Fault;
 
 use crate::common::{assert_success, require_lab};
@@ -58,7 +60,7 @@ fn fail2ban(action: &str, jail: &str, seconds: i32) -> String {
         let lines = rest.lines().take_while(|it| it.starts_with(' '));
         Vec::from_iter(lines.map(str::trim)).join("\n")
     };
-    let tags = ["owner", "atmctl", "limit", "options"].into_iter();
+    let tags = ["owner", "atmctl", "options"].into_iter();
     tags.fold(value(action), |text, tag| {
         text.replace(&format!("<{tag}>"), &value(tag))
     })
@@ -83,6 +85,12 @@ fn a_jail_of_fail2ban_lifts_only_its_own_ban() {
     assert_eq!(is_permanent("actionban", "recidive", -1), Some(true));
     assert_eq!(is_permanent("actionunban", "recidive", -1), Some(false));
     assert_eq!(is_permanent("actionunban", "short one", 600), None);
+
+    // fail2ban's unban may be lost.
+    assert_eq!(is_permanent("actionban", "short one", 600), Some(false));
+    let until = Duration::from_millis(cluster.status("atm1").blocked[0].until_unix_ms);
+    let left = until - std::time::UNIX_EPOCH.elapsed().unwrap();
+    assert!((600..=1215).contains(&left.as_secs()), "{left:?}");
 }
 
 #[test]
