@@ -259,15 +259,13 @@ impl ClusterFile {
     }
 }
 
-/// Lists the problems of `source` for the log, which goes into bug reports. A problem in a line that
-/// may hold a secret has only its place and code.
+/// Lists the problems of `source` for the log, which goes into bug reports. A problem in a line
+/// that may hold a secret has only its place and code.
 pub(crate) fn for_log(problems: &[Diagnostic], source: &str) -> String {
     let texts = Vec::from_iter(source.lines());
     let lines = problems.iter().map(|it| {
-        // Free texts are options, quoted words, comments and URLs.
-        let is_plain =
-            |text: &&&str| !text.contains(['=', '"', '\'', '#']) && !text.contains("://");
-        let text = texts.get(it.line.wrapping_sub(1)).filter(is_plain);
+        let text = texts.get(it.line.wrapping_sub(1));
+        let text = text.filter(|text| !may_hold_secret(text, it));
         let details = text.map_or(String::new(), |text| {
             format!(": {}, in `{}`", it.message, text.trim())
         });
@@ -281,6 +279,17 @@ pub(crate) fn for_log(problems: &[Diagnostic], source: &str) -> String {
         )
     });
     lines.collect::<String>() + "`atmctl config check FILE` shows the details"
+}
+
+/// Returns whether a line has a free text, or would have one without its `problem`.
+fn may_hold_secret(line: &str, problem: &Diagnostic) -> bool {
+    let keyword = line.split_whitespace().next().unwrap_or_default();
+    let takes_args = ["Notify", "Track", "Claim"]
+        .iter()
+        .any(|it| it.eq_ignore_ascii_case(keyword));
+    // The rest of a comment that an editor has wrapped is a sentence without a keyword.
+    let is_sentence = problem.code == conf::Code::UnknownKeyword;
+    takes_args || is_sentence || line.contains(['=', '"', '\'', '#']) || line.contains("://")
 }
 
 /// A SHA-256 hash of a configuration that ignores comments and layout.
@@ -418,6 +427,20 @@ mod tests {
         ServerPool Pool\n  AddServer one web/1\n  AddServer two web/1\n  AddServer far web/1\nEndServerPool\n\
         AtmPool ATMs\n  AddAtm 10.1.0.1\n  AddAtm 10.1.0.2\n  AddAtm 10.1.0.3\nEndAtmPool\n\
         VirtualHost www\n  Address 10.1.0.100\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n";
+
+    #[test]
+    fn the_log_quotes_a_line_only_if_it_cannot_hold_a_secret() {
+        for (line, is_quoted) in [
+            ("Notify /bin/true --password SECRET", false),
+            ("the password is SECRET", false),
+            ("Servers SECRET", true),
+        ] {
+            let source = format!("{line}\n{FILE}");
+            let logged = for_log(&conf::check("f", &source).diagnostics, &source);
+            assert!(logged.contains("f:1:"), "{logged}");
+            assert_eq!(logged.contains("SECRET"), is_quoted, "{logged}");
+        }
+    }
 
     /// On a host named atm1, Debian adds `127.0.1.1 atm1` to /etc/hosts.
     #[test]

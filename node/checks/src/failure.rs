@@ -96,7 +96,9 @@ impl CheckFailure {
         if options.expect_text.is_some() && ["reply", "body"].contains(&self.step.name) {
             self.step.expected = Cow::Borrowed("the configured text");
         }
-        match options.login.is_none() && (options.send.is_some() || options.path.contains('?')) {
+        let path = &options.path;
+        let has_path = path.contains('?') || (path != "/" && self.cause.to_string().contains(path));
+        match options.login.is_none() && (options.send.is_some() || has_path) {
             true => self.without_text(),
             false => self,
         }

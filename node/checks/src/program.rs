@@ -67,6 +67,9 @@ pub struct Output {
     pub dropped: u64,
 }
 
+/// The length from which an argument is [withheld](ProgramExit::without).
+const SECRET_BYTES_MIN: usize = 6;
+
 /// The result of running a program. Displays as one line.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ProgramExit {
@@ -96,6 +99,24 @@ impl ProgramExit {
             return false;
         };
         text.is_empty() || output.bytes.windows(text.len()).any(|part| part == text)
+    }
+
+    /// Removes the configured `args` from the output. They may be secret, and error messages often
+    /// repeat them. A short one is left, because it would also match parts of other words.
+    #[must_use]
+    pub fn without(mut self, args: &[String]) -> Self {
+        if let Self::Exited { output, .. }
+        | Self::Signalled { output, .. }
+        | Self::TimedOut { output } = &mut self
+        {
+            let mut secrets = Vec::from_iter(args.iter().filter(|it| it.len() >= SECRET_BYTES_MIN));
+            // One argument may contain another.
+            secrets.sort_by_key(|it| std::cmp::Reverse(it.len()));
+            let text = String::from_utf8_lossy(&output.bytes).into_owned();
+            let hide = |text: String, secret: &String| text.replace(secret, "***");
+            output.bytes = secrets.into_iter().fold(text, hide).into_bytes();
+        }
+        self
     }
 }
 

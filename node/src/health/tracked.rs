@@ -228,7 +228,7 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
             let ended = programs.run(run).await;
             match ended.is_healthy() {
                 true => Ok(()),
-                false => Err(ended.to_string()),
+                false => Err(ended.without(args).to_string()),
             }
         }
         TrackedCheck::Port { address, port } => {

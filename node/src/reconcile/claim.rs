@@ -275,7 +275,7 @@ impl Claimer {
             },
             limits: ProgramLimits::within(RUN_MAX),
         };
-        self.node.programs.run(run).await
+        self.node.programs.run(run).await.without(&self.claim.args)
     }
 
     fn set(&self, kind: Kind, finding: Option<Finding>) {

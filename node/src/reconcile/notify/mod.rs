@@ -282,9 +282,9 @@ impl Notifier {
                 call: job.call,
                 limits: ProgramLimits::within(time),
             };
-            let ignores_status = job.ignores_status;
+            let (ignores_status, args) = (job.ignores_status, job.args);
             self.running.spawn(async move {
-                let ended = programs.run(run).await;
+                let ended = programs.run(run).await.without(&args);
                 let is_ignored = ignores_status && matches!(ended, ProgramExit::Exited { .. });
                 let failure = (!ended.is_healthy() && !is_ignored).then_some(ended);
                 (scope, key, path, failure)

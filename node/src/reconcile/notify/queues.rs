@@ -29,6 +29,8 @@ pub(super) struct Job {
     /// The role to report, or `None` if the call reports an event.
     state: Option<NotifyState>,
     pub(super) program: Program,
+    /// The arguments of `args=`, with which those of the call begin.
+    pub(super) args: Vec<String>,
     pub(super) ignores_status: bool,
     pub(super) call: Call,
 }
@@ -168,6 +170,7 @@ impl Queue {
         self.waiting.push_back(Job {
             state,
             program: line.program.clone(),
+            args: line.args.clone(),
             ignores_status: line.ignores_status,
             call,
         });

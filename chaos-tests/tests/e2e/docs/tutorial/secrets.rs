@@ -9,6 +9,7 @@ Notify /etc/clusterserver/programs/fail args=SECRET-notify events=all
 Services
   Service web tcp:80 http agent-path=/SECRET-path?SECRET-query
   Service body tcp:81 http agent-path=/?SECRET-echoed expect-body=SECRET-body standby=SECRET-standby
+  Service plain tcp:84 http agent-path=/SECRET-plain
   Service db tcp:82 connect send="AUTH SECRET-send\r\n\r\n" expect=SECRET-expect
   Service unused tcp:83 connect send=SECRET-unused # SECRET-remark
 EndServices
@@ -16,7 +17,7 @@ Servers
   Server serv1 10.1.0.11 direct # SECRET-server
 EndServers
 ServerPool Farm
-  AddServer serv1 web body db
+  AddServer serv1 web body plain db
 EndServerPool
 AtmPool
   AddAtm 10.1.0.1
@@ -35,13 +36,13 @@ VirtualHost 10.1.0.101/24 ports=tcp:22
 EndVirtualHost
 "#;
 
-const PROGRAM: &str = "printf '#!/bin/sh\\nexit 1\\n' > /etc/clusterserver/programs/fail\n\
+const PROGRAM: &str = "printf '#!/bin/sh\\necho cannot do $@\\nexit 1\\n' > /etc/clusterserver/programs/fail\n\
     chmod 755 /etc/clusterserver/programs/fail";
 
 /// Repeats each request in its reply, as error messages do.
 const ECHO: &str = r#"python3 -c '
 import select, socket
-ports = {socket.create_server(("", port)): port for port in (80, 81, 82)}
+ports = {socket.create_server(("", port)): port for port in (80, 81, 82, 84)}
 while True:
     for listener in select.select(ports, [], [])[0]:
         try:
@@ -49,7 +50,7 @@ while True:
                 client.settimeout(1)
                 request = client.recv(999)
                 start = {80: b"HTTP/1.1 404 ", 81: b"HTTP/1.1 200 OK\r\n\r\n", 82: b"-ERR "}
-                client.sendall(start[ports[listener]] + request)
+                client.sendall(start.get(ports[listener], start[80]) + request)
         except OSError:
             pass
 ' > /dev/null 2>&1 &"#;
