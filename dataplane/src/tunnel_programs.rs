@@ -38,7 +38,7 @@ impl TunnelPrograms {
         Ok(Self { state, counters })
     }
 
-    /// Sets the rules, and attaches what is missing on the tunnel `devices` and the `network` links.
+    /// Sets the rules, and attaches what is missing on the tunnel `devices` and `network` links.
     ///
     /// # Errors
     /// Fails if the tunnel would be unfiltered or closed. A failure at a network link is only

@@ -1,7 +1,7 @@
 //! Routes the packets that the host's firewall is to judge into its input chains (ADR-0054).
 //!
-//! Each VIP gets a `local` route, which only packets with the screen's mark use. The routes name the
-//! hairpin device, and so end with this process.
+//! Each VIP gets a `local` route, which only packets with the screen's mark use. The routes name
+//! the hairpin device, and so end with this process.
 //!
 //! Invariant: no other lookup finds these routes, or the kernel would answer for the VIPs.
 

@@ -65,7 +65,7 @@ pub(crate) fn remove_empty_clsact(link: u32) -> io::Result<()> {
 }
 
 /// The record that an `atmd` has attached a program to a link. Without CAP_SYS_ADMIN, its successor
-/// sees only the IDs of a hook's programs. A note is a route, which lasts as long as a program does.
+/// sees only the IDs of a hook's programs. A note is a route, which lasts as long as a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Note {
     pub(crate) program: Lasting,

@@ -18,8 +18,8 @@ use rustix::net::netlink::NETFILTER;
 
 use super::{conntrack, filter, helper, netlink};
 
-/// The lists of the tables of iptables-legacy, which only root may open. Each exists once its module
-/// is loaded. A query by iptables' own socket option would create the table.
+/// The lists of the tables of iptables-legacy, which only root may open. Each exists once its
+/// module is loaded. A query by iptables' own socket option would create the table.
 pub(super) const LEGACY_LISTS: [&str; 2] =
     ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
 

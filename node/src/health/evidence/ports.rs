@@ -266,8 +266,8 @@ fn describe(defects: &Defects) -> Option<Finding> {
     })
 }
 
-/// Names the balanced ports that the host's firewall closes. They are reported as this kind, because
-/// an ATM of version 0.2.0 would hand its addresses to one with an unknown degradation.
+/// Names the balanced ports that the host's firewall closes. They are reported as this kind,
+/// because an ATM of version 0.2.0 would hand its addresses to one with an unknown degradation.
 fn describe_closed(report: &FirewallReport) -> Option<Finding> {
     /// Keeps the message short enough for a Hello response.
     const NAMED_MAX: usize = 40;

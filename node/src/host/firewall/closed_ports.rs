@@ -20,8 +20,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The shortest time between two rounds. Each may leave a line in the firewall's log.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// The longest time between two rounds, if a port is closed, and otherwise. iptables-legacy does not
-/// report its changes.
+/// The longest time between two rounds, if a port is closed, and otherwise. iptables-legacy does
+/// not report its changes.
 const CLOSED_INTERVAL: Duration = Duration::from_secs(10);
 const OPEN_INTERVAL: Duration = Duration::from_mins(1);
 

@@ -226,8 +226,8 @@ pub fn probe_timeouts() -> String {
     )
 }
 
-/// Returns an addition to the [`ruleset`] that gives tunnel packets the [`FILTERED_MARK`] while they
-/// are routed. A policy rule drops the others, so the tunnel is closed while the table is missing.
+/// Returns an addition to the [`ruleset`] that gives tunnel packets the [`FILTERED_MARK`] while
+/// they are routed. A policy rule drops the others, so a missing table closes the tunnel.
 #[must_use]
 pub fn filtered_mark() -> String {
     let chain = |(name, hook, change): (&str, &str, &str)| {

@@ -204,7 +204,7 @@ fn frames_max(input: &Input) -> usize {
         // UDP datagrams may be smaller than TCP segments, but their number per frame has the same
         // limit.
         Gso::Udp { segment } => usize::from(segment).max(len / 1400).max(1),
-        // Merged TCP segments become packets of 1280 bytes, with up to 168 of IP and 60 of TCP header.
+        // Merged segments become packets of 1280 bytes, with up to 168 of IP and 60 of TCP header.
         Gso::None if packet.protocol.0 == 6 && len > usize::from(MTU) => 1280 - 168 - 60,
         Gso::None | Gso::Merged | Gso::Other(_) => usize::MAX,
     };
