@@ -194,19 +194,23 @@ fn health_checks_reach_the_vip_soon_after_their_interface_is_recreated() {
         });
         cluster.unfilter(&["serv1"]);
     };
-    wait_for_a_check();
-    let commands = format!(
-        "addr flush dev eth0\nlink set eth0 down\nlink set eth0 name phy\nlink set phy arp off up\n\
-         link add link phy name eth0 type macvlan mode bridge\naddr add {atm}/24 dev eth0\n\
-         link set eth0 up"
+    let make = |before: &str| {
+        let script = format!(
+            "addresses=$(ip -o addr show dev eth0 scope global | awk '{{ print $4 }}')
+             {before}; ip link add link phy name eth0 type macvlan mode bridge
+             for address in $addresses; do ip addr add $address dev eth0 nodad; done
+             ip link set eth0 up"
+        );
+        cluster.shell("atm1", &script);
+        cluster.shell("serv1", "ip neigh flush all");
+    };
+    make(
+        "ip addr flush dev eth0; ip link set eth0 down; ip link set eth0 name phy
+        ip link set phy arp off up",
     );
-    let lab = cluster.lab();
-    ip(
-        lab,
-        &lab.record().host("atm1").unwrap().namespace,
-        &commands,
-    )
-    .unwrap();
-    cluster.shell("serv1", "ip neigh flush all");
+    // This moves the checks from the card to the macvlan.
+    cluster.shell("atm1", "ip link del atmchk0 || :");
+    wait_for_a_check();
+    make("ip link del eth0");
     wait_for_a_check();
 }
