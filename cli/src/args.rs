@@ -244,7 +244,7 @@ impl Comment {
     }
 }
 
-/// The longest list that atmctl keeps in memory. An entry takes about 200 bytes.
+/// The longest list that atmctl prints.
 pub(crate) const CONNECTIONS_MAX: u64 = 1_000_000;
 
 #[derive(Debug, Args)]

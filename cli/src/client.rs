@@ -139,6 +139,24 @@ pub(crate) async fn follow<T>(
     try_endpoints(global, CallKind::Read, timeout, Deadline(None), call).await
 }
 
+/// Waits for the next part of a running stream, as long as for a read.
+pub(crate) async fn next_part<T>(
+    global: &Global,
+    endpoint: &Endpoint,
+    part: impl Future<Output = Result<T, Status>>,
+) -> Result<T, CliError> {
+    let timeout = global.timeout_or(READ_TIMEOUT);
+    match tokio::time::timeout(timeout, part).await {
+        Ok(part) => part.map_err(|status| broken(endpoint, &status)),
+        Err(_) => Err(failure(
+            endpoint,
+            CallKind::Read,
+            StatusClass::NoResponse,
+            timeout_message(timeout),
+        )),
+    }
+}
+
 /// Converts the gRPC status that ended a running stream into a `CliError`.
 pub(crate) fn broken(endpoint: &Endpoint, status: &Status) -> CliError {
     // A running stream has no deadline, so the zero timeout never appears in a message.

@@ -11,6 +11,7 @@ mod error;
 mod hosts;
 mod offline;
 mod output;
+mod paged;
 mod table;
 
 use std::process::ExitCode;

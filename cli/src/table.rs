@@ -9,6 +9,8 @@ pub(crate) struct Table<const COLUMNS: usize> {
     rows: Vec<[Cell; COLUMNS]>,
     /// The titles of the columns that are not rendered.
     hidden: &'static [&'static str],
+    /// The widths of the columns in the parts that [`render_part`](Self::render_part) has returned.
+    widths: Option<[usize; COLUMNS]>,
 }
 
 /// A column's title and alignment.
@@ -64,6 +66,7 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
             header,
             rows: Vec::new(),
             hidden: &[],
+            widths: None,
         }
     }
 
@@ -89,18 +92,39 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
 
     /// Renders the header and all rows, each ending in a newline.
     pub(crate) fn render(&self, color: bool) -> String {
-        let mut widths = self.header.map(|column| width(column.title()));
+        self.render_with(self.widths(), color)
+    }
+
+    /// Renders and removes the rows so far. Only the first part has the header, and a column never
+    /// becomes narrower.
+    pub(crate) fn render_part(&mut self, color: bool) -> String {
+        let widths = self.widths();
+        let text = self.render_with(widths, color);
+        self.widths = Some(widths);
+        self.rows.clear();
+        text
+    }
+
+    fn widths(&self) -> [usize; COLUMNS] {
+        let titles = self.header.map(|column| width(column.title()));
+        let mut widths = self.widths.unwrap_or(titles);
         for row in &self.rows {
             for (width_max, cell) in widths.iter_mut().zip(row) {
                 *width_max = width(&cell.text).max(*width_max);
             }
         }
+        widths
+    }
+
+    fn render_with(&self, widths: [usize; COLUMNS], color: bool) -> String {
         let mut text = String::new();
         let titles = self
             .header
             .iter()
             .map(|column| (column.title(), Style::new().bold()));
-        self.line(&mut text, widths, titles, color);
+        if self.widths.is_none() {
+            self.line(&mut text, widths, titles, color);
+        }
         for row in &self.rows {
             let cells = row.iter().map(|cell| (&*cell.text, cell.tone.style()));
             self.line(&mut text, widths, cells, color);

@@ -158,6 +158,32 @@ fn a_list_longer_than_the_limit_is_cut() {
 }
 
 #[test]
+fn a_long_list_is_printed_while_it_arrives() {
+    let page = list(vec![connection("192.0.2.1:40000", "smtp"); 1000]);
+    let script = |endless| Script {
+        connections: vec![page.clone(); 12],
+        endless,
+        ..Script::default()
+    };
+    let double = Double::start(script(false));
+    let table = atmctl_against(&double, &["connections"]).done().stdout;
+    assert_eq!(
+        (table.matches("CLIENT").count(), table.lines().count()),
+        (1, 12_001)
+    );
+    let json = atmctl_against(&double, &["connections", "--output", "json"])
+        .done()
+        .json();
+    assert_eq!(json["connections"].as_array().unwrap().len(), 12_000);
+    assert_eq!(json["total"], 5);
+
+    let double = Double::start(script(true));
+    let outcome = atmctl_against(&double, &["connections", "--timeout", "2"]);
+    assert_eq!((outcome.code, outcome.stdout.lines().count()), (69, 10_001));
+    outcome.assert_stderr_has("no answer within 2s");
+}
+
+#[test]
 fn a_list_that_never_ends_meets_the_deadline() {
     let double = Double::start(Script {
         endless: true,
