@@ -288,7 +288,9 @@ impl FloatingKeeper {
     fn remove_addresses(&mut self, network: &Network, held: &[Placed], failures: &mut Vec<String>) {
         let unlabelled = network.addresses.iter();
         let unlabelled = unlabelled.filter(|found| self.added.contains_key(&placed(found)));
-        let found: Vec<&Address> = network.floating.iter().chain(unlabelled).collect();
+        let mut found: Vec<&Address> = network.floating.iter().chain(unlabelled).collect();
+        // Removing a primary address promotes the next one, and rewrites the routes of the rest.
+        found.sort_by_key(|it| !it.flags.contains(AddressHeaderFlags::Secondary));
         self.added.retain(|added, _| {
             let is_there = found.iter().any(|found| placed(found) == *added);
             if !is_there && held.contains(added) {

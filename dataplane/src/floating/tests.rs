@@ -7,6 +7,7 @@ use std::process::Command;
 
 use conf::Protocol;
 use dataplane_bpf::testing::lacks_bpf;
+use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 
 use super::*;
@@ -267,6 +268,32 @@ fn whatever_is_removed_is_restored_and_the_host_keeps_its_source_address() {
 }
 
 /// Cilium's filter has the priority 1, and ends the chain for every packet.
+#[test]
+fn the_addresses_of_one_network_leave_without_promoting_each_other() {
+    on_a_host(|| {
+        let (mut keeper, _kernel) = start();
+        let lines = (1..=20).map(|it| format!("Address 10.7.0.{it}/16\n"));
+        let mut spec = held(&String::from_iter(lines));
+        put(&mut keeper, &spec);
+        let changes = socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            SocketFlags::NONBLOCK,
+            None,
+        )
+        .unwrap();
+        let group = SocketAddrNetlink::new(0, libc::RTMGRP_IPV4_IFADDR.cast_unsigned());
+        rustix::net::bind(&changes, &group).unwrap();
+        spec.addresses.iter_mut().for_each(|it| it.is_held = false);
+        put(&mut keeper, &spec);
+        let (mut kinds, mut message) = (Vec::new(), [0; 1024]);
+        while recv(&changes, &mut message, RecvFlags::empty()).is_ok() {
+            kinds.push(u16::from_ne_bytes([message[4], message[5]]));
+        }
+        assert_eq!(kinds, [libc::RTM_DELADDR; 21]);
+    });
+}
+
 #[test]
 fn the_fence_goes_ahead_of_a_program_that_ends_the_chain() {
     const ACCEPT: &str = "tc qdisc replace dev e0 clsact
