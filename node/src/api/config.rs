@@ -359,7 +359,11 @@ pub(super) fn show_config(
         hosts: hosts.collect(),
         versions,
         may_be_stale,
-        history: state.versions().iter().map(applied).collect(),
+        history: state
+            .versions()
+            .iter()
+            .map(|(n, it)| applied((n, it)))
+            .collect(),
         parts: match number == state.config_number() {
             true => parts::summaries(&state),
             false => Vec::new(),

@@ -90,7 +90,7 @@ async fn save_version(node: &Node, directory: PathBuf) -> bool {
     let found = node.read_group(|state| {
         let (current, (_, version)) = (state.current()?, state.versions().last_key_value()?);
         let applied = Control::ApplyConfig {
-            version: version.clone(),
+            version: (**version).clone(),
             config: Arc::clone(&current.file),
             expected: None,
         };

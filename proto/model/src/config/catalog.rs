@@ -17,7 +17,8 @@ use crate::ids::{ConfigNumber, ServerId, VirtualServiceId};
 /// The replicated state that is derived from the configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Catalog {
-    pub(crate) versions: BTreeMap<ConfigNumber, ConfigVersion>,
+    /// The history. Each copy of the state shares the texts.
+    pub(crate) versions: BTreeMap<ConfigNumber, Arc<ConfigVersion>>,
     /// The current configuration, or `None` until the first one is applied.
     pub(crate) current: Option<Current>,
     /// The number of changes to `current` that did not create a new version.
@@ -115,7 +116,7 @@ impl Catalog {
         let text = format!("version {number}, by {}", version.by);
         let kind = EventKind::ConfigApplied;
         events.add(version.at_ms, kind, ("", ""), text);
-        self.versions.insert(number, version);
+        self.versions.insert(number, Arc::new(version));
         while self.versions.len() > VERSIONS_MAX {
             self.versions.pop_first();
         }

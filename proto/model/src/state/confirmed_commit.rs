@@ -28,7 +28,7 @@ impl State {
         let confirmed_commit = self.catalog.confirmed_commit.clone().or_else(|| {
             let current = self.current()?;
             let before = (
-                self.catalog.versions.get(&current.number)?.clone(),
+                ConfigVersion::clone(self.catalog.versions.get(&current.number)?),
                 Arc::clone(&current.file),
             );
             Some(ConfirmedCommit {

@@ -334,7 +334,7 @@ impl State {
     }
 
     /// Returns the latest configuration versions, at most [`VERSIONS_MAX`].
-    pub fn versions(&self) -> &BTreeMap<ConfigNumber, ConfigVersion> {
+    pub fn versions(&self) -> &BTreeMap<ConfigNumber, Arc<ConfigVersion>> {
         &self.catalog.versions
     }
 

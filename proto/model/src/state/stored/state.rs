@@ -106,7 +106,7 @@ impl Stored for State {
     fn from_form(form: store::State) -> Result<Self, MalformedRecord> {
         let versions = form.versions.into_iter().map(|numbered| {
             let version = required::<ConfigVersion>(numbered.version, "version")?;
-            Ok((ConfigNumber(numbered.number), version))
+            Ok((ConfigNumber(numbered.number), Arc::new(version)))
         });
         let versions: BTreeMap<_, _> = versions.collect::<Result<_, MalformedRecord>>()?;
         let parts = Parts {
