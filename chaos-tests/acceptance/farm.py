@@ -23,6 +23,8 @@ ServerPool Echo fall=2
   AddServer serv2 echo/1
   CheckPortFrequency 2
   CheckPortTimeout 2
+  CheckServerFrequency 30
+  CheckServerTimeout 10
 EndServerPool
 ServerPool Discard
   AddServer serv1 discard/1

@@ -188,7 +188,8 @@ class Role(unittest.TestCase):
         self.write_inventory(atms="atm1 atm2 atm3")
         (self.home / "clusterserver.conf").write_text(
             "AtmPool ATMs\n  AddAtm 10.1.0.1\n  AddAtm 10.1.0.2\n  AddAtm 10.1.0.3\n"
-            "  HeartBeatDelay 1\nEndAtmPool\nVirtualHost 10.1.0.80/24\nEndVirtualHost\n")
+            "  HeartBeatDelay 1\n  MaxLostHeartbeats 3\nEndAtmPool\n"
+            "VirtualHost 10.1.0.80/24\nEndVirtualHost\n")
 
     def find_active(self):
         address = self.ask("status")["active"]

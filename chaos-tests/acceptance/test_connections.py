@@ -49,6 +49,7 @@ AtmPool
   AddAtm 10.1.0.2
   AddAtm 10.1.0.3
   HeartBeatDelay 1
+  MaxLostHeartbeats 3
   NumConnections 4000
 EndAtmPool
 VirtualHost {VIP} verify=possible

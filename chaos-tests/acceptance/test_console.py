@@ -32,12 +32,14 @@ Servers
   Server serv3 10.1.0.13 tunnel
 EndServers
 
-ServerPool Mail
+ServerPool Mail fall=1
   AddServer serv1 smtp/2
   AddServer serv2 smtp/1
   AddServer serv3 smtp/1
   CheckPortFrequency 2
   CheckPortTimeout 2
+  CheckServerFrequency 30
+  CheckServerTimeout 10
 EndServerPool
 
 AtmPool ATMs
@@ -172,7 +174,7 @@ class Console(unittest.TestCase):
         return self.page.find("#source").get_property("value")
 
     def apply(self, text):
-        self.lab.run(self.backup, "atmctl", "config", "apply", "-", input=text)
+        self.lab.run(self.backup, "atmctl", "config", "apply", "--force", "-", input=text)
 
     def offer(self, name):
         """Returns the status of a server's service, as reported by atmctl."""

@@ -119,7 +119,7 @@ class ApiServers(unittest.TestCase):
 
     def check(self, heading):
         conf, *_ = read_blocks("how-to/kubernetes-api-server.md", heading)
-        steady = conf.replace("EndAtmPool", "HeartBeatDelay 1\nEndAtmPool")
+        steady = conf.replace("EndAtmPool", "HeartBeatDelay 1\nMaxLostHeartbeats 3\nEndAtmPool")
         lab = self.enterContext(Lab(steady, "--gateway"))
         api = ControlPlane(lab, "10.1.0.80")
 

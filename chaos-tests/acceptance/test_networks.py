@@ -206,7 +206,7 @@ def balanced(vip, *servers):
     return "\n".join([
         "Services\nService web tcp:80 connect check=server\nEndServices\nServers",
         *(f"Server {name} {server} noping" for name, server in zip(names, servers)),
-        "EndServers\nServerPool pool", *(f"AddServer {name} web" for name in names),
+        "EndServers\nServerPool pool fall=1", *(f"AddServer {name} web" for name in names),
         "CheckPortFrequency 2\nCheckPortTimeout 1\nEndServerPool",
         f"VirtualHost {vip}\nAddServerPool pool\nEndVirtualHost"])
 

@@ -47,10 +47,12 @@ EndServices
 Servers
 {each("  Server web{n} 10.1.0.{n} tunnel")}
 EndServers
-ServerPool Web
+ServerPool Web fall=1
 {each("  AddServer web{n} www/1")}
   CheckPortFrequency 2
   CheckPortTimeout 2
+  CheckServerFrequency 30
+  CheckServerTimeout 10
 EndServerPool
 AtmPool ATMs
 {each("  AddAtm 10.1.0.{n}")}

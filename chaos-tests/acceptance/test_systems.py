@@ -27,10 +27,12 @@ EndServices
 Servers
   Server serv1 10.1.0.11 direct
 EndServers
-ServerPool Farm
+ServerPool Farm fall=1
   AddServer serv1 echo/1
   CheckPortFrequency 10
   CheckPortTimeout 10
+  CheckServerFrequency 30
+  CheckServerTimeout 10
 EndServerPool
 AtmPool ATMs
   AddAtm 10.1.0.1

@@ -701,6 +701,9 @@ pub(crate) enum ConfigCommand {
         /// Refuse unless this version is the current one
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
         expect_version: Option<u64>,
+        /// Do it even if the file undoes a later change
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         options: VersionOptions,
     },
@@ -714,7 +717,7 @@ pub(crate) enum ConfigCommand {
         /// Refuse unless this version is the current one
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
         expect_version: Option<u64>,
-        /// Do it even if that version has other ATMs
+        /// Do it even if that undoes a later change, or the version has other ATMs
         #[arg(long)]
         force: bool,
         #[command(flatten)]

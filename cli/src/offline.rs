@@ -26,9 +26,16 @@ pub(crate) struct ConfigFile {
     diagnostics: Vec<Diagnostic>,
 }
 
-/// Reads and validates the configuration file at `path`, or stdin if `path` is `-`.
+/// Reads the configuration file at `path`, or stdin if `path` is `-`, and validates it as a new
+/// version.
 pub(crate) fn check(path: &Path) -> Result<ConfigFile, CliError> {
-    Ok(check_by_itself(path)?.0)
+    let (file, checked) = check_by_itself(path)?;
+    let checked = checked.for_new_version();
+    Ok(ConfigFile {
+        config: checked.config,
+        diagnostics: checked.diagnostics,
+        ..file
+    })
 }
 
 /// Reads and validates the configuration file at `path`, resolving host names from `hosts`. Also
@@ -64,7 +71,8 @@ fn check_by_itself(path: &Path) -> Result<(ConfigFile, conf::CheckedFile), CliEr
     Ok(check_bytes(name, &bytes))
 }
 
-/// Validates a configuration given as text. Diagnostics use `name` as its file name.
+/// Validates the text of a stored version, or an edit of it. Diagnostics use `name` as its file
+/// name.
 pub(crate) fn check_text(name: &str, source: &str) -> ConfigFile {
     check_bytes(name.to_owned(), source.as_bytes()).0
 }
@@ -118,8 +126,13 @@ impl ConfigFile {
         let known = self.problems();
         let is_known = |problem: &ConfigProblem| {
             let same = |other: &ConfigProblem| {
-                (&other.code, other.line, other.column)
-                    == (&problem.code, problem.line, problem.column)
+                (&other.code, other.severity, other.line, other.column)
+                    == (
+                        &problem.code,
+                        problem.severity,
+                        problem.line,
+                        problem.column,
+                    )
             };
             known.iter().any(same)
         };

@@ -33,6 +33,47 @@ pub(crate) struct ClusterFile {
     pub(crate) hosts: BTreeMap<String, IpAddr>,
 }
 
+/// The addresses that host names have in a committed version.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KnownHosts {
+    /// The last address of each name. It is used if the name no longer resolves.
+    pub(crate) last: BTreeMap<String, IpAddr>,
+    /// Whether these names keep their addresses even if they resolve to others.
+    pub(crate) are_kept: bool,
+}
+
+impl KnownHosts {
+    /// Lets the names in `last` fall back to their addresses there.
+    pub(crate) const fn fallback(last: BTreeMap<String, IpAddr>) -> Self {
+        let are_kept = false;
+        Self { last, are_kept }
+    }
+
+    /// Replaces the addresses that were `found` for `name` if it keeps its last one, and then says
+    /// why.
+    fn settle(&self, name: &str, found: &mut Vec<IpAddr>) -> Option<String> {
+        let last = *self.last.get(name)?;
+        let why = match found.iter().find(|it| is_reachable(**it)) {
+            None => Some(format!("{name} no longer resolves, and keeps {last}")),
+            Some(_) if !self.are_kept => return None,
+            Some(_) if found.contains(&last) => None,
+            Some(now) => Some(format!(
+                "{name} now resolves to {now}, but keeps {last} until you run `atmctl config apply`"
+            )),
+        };
+        *found = vec![last];
+        why
+    }
+}
+
+/// A file that was accepted, with its warnings.
+pub(crate) struct Parsed {
+    pub(crate) file: ClusterFile,
+    pub(crate) warnings: Vec<Diagnostic>,
+    /// One sentence for each name that keeps an address which DNS no longer gives it.
+    pub(crate) kept_addresses: Vec<String>,
+}
+
 /// An error from loading clusterserver.conf.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterFileError {
@@ -53,7 +94,7 @@ pub(crate) enum ClusterFileError {
         logged: String,
     },
     /// These host names did not resolve.
-    #[error("host names in the configuration have no address: {}; add them to DNS or /etc/hosts of this ATM", .0.join(", "))]
+    #[error("host names in the configuration have no address: {}; add them to DNS or /etc/hosts", .0.join(", "))]
     Unresolved(Vec<String>),
     /// A name resolves only to addresses that other hosts cannot reach. Debian's installer adds
     /// such an entry to /etc/hosts for the host's own name.
@@ -66,7 +107,7 @@ pub(crate) enum ClusterFileError {
 impl ClusterFile {
     /// Reads and validates a file, and resolves its host names. An error quotes the file.
     pub(crate) async fn load(path: &Path) -> Result<Self, ClusterFileError> {
-        Ok(Self::read(path).await?.0)
+        Ok(Self::read(path, &KnownHosts::default()).await?.file)
     }
 
     /// Like [`load`](Self::load), but for the daemon: an error [quotes no secret](for_log). Also
@@ -74,17 +115,18 @@ impl ClusterFile {
     pub(crate) async fn load_for_log(
         path: &Path,
     ) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
-        let mut read = Self::read(path).await;
+        let mut read = Self::read(path, &KnownHosts::default()).await;
         if let Err(ClusterFileError::Invalid {
             rendered, logged, ..
         }) = &mut read
         {
             rendered.clone_from(logged);
         }
-        read
+        read.map(|it| (it.file, it.warnings))
     }
 
-    async fn read(path: &Path) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
+    /// Like [`load`](Self::load), but uses `known` addresses and returns the warnings.
+    pub(crate) async fn read(path: &Path, known: &KnownHosts) -> Result<Parsed, ClusterFileError> {
         let bytes = helper::read_file(path).map_err(|source| ClusterFileError::Read {
             path: path.to_owned(),
             source,
@@ -92,23 +134,25 @@ impl ClusterFile {
         let name = path.display().to_string();
         let checked = conf::check_bytes(&name, &bytes);
         let source = String::from_utf8_lossy(&bytes).into_owned();
-        Self::finish(&name, source, checked).await
+        Self::finish(&name, source, checked, known).await
     }
 
-    /// Like [`load`](Self::load), but takes the text and returns the warnings.
+    /// Like [`read`](Self::read), but takes the text.
     pub(crate) async fn parse(
         name: &str,
         source: String,
-    ) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
+        known: &KnownHosts,
+    ) -> Result<Parsed, ClusterFileError> {
         let checked = conf::check(name, &source);
-        Self::finish(name, source, checked).await
+        Self::finish(name, source, checked, known).await
     }
 
     async fn finish(
         name: &str,
         source: String,
         checked: conf::CheckedFile,
-    ) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
+        known: &KnownHosts,
+    ) -> Result<Parsed, ClusterFileError> {
         let invalid = |errors: Vec<Diagnostic>, source: &str| {
             let rendered = conf::render(&errors, name, source, false);
             let logged = for_log(&errors, source);
@@ -121,7 +165,10 @@ impl ClusterFile {
         let Some(config) = checked.config.clone() else {
             return Err(invalid(checked.diagnostics, &source));
         };
-        let hosts = resolve(&config).await?;
+        let mut found = look_up(&config).await;
+        let kept = found.iter_mut();
+        let kept_addresses = Vec::from_iter(kept.filter_map(|(name, it)| known.settle(name, it)));
+        let hosts = choose(&config, &found)?;
         let mut diagnostics = checked.diagnostics.clone();
         // The second pass repeats diagnostics about literal addresses, so skip duplicates.
         for found in checked.check_resolved(name, &source, &hosts) {
@@ -135,14 +182,15 @@ impl ClusterFile {
         {
             return Err(invalid(diagnostics, &source));
         }
-        Ok((
-            Self {
+        Ok(Parsed {
+            file: Self {
                 source,
                 config,
                 hosts,
             },
-            diagnostics,
-        ))
+            warnings: diagnostics,
+            kept_addresses,
+        })
     }
 
     /// Builds the Raft command that applies this configuration.
@@ -341,7 +389,7 @@ pub(crate) fn peer_addrs_of(atms: Vec<(String, IpAddr)>, port: u16) -> Vec<PeerA
 }
 
 /// Resolves all host names concurrently.
-async fn resolve(config: &Config) -> Result<BTreeMap<String, IpAddr>, ClusterFileError> {
+async fn look_up(config: &Config) -> Vec<(&str, Vec<IpAddr>)> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let lookups = config.host_names().into_iter().map(|name| async move {
         let found = timeout_at(deadline, lookup_host((name, 0))).await;
@@ -351,7 +399,7 @@ async fn resolve(config: &Config) -> Result<BTreeMap<String, IpAddr>, ClusterFil
         };
         (name, addresses)
     });
-    choose(config, &join_all(lookups).await)
+    join_all(lookups).await
 }
 
 /// Picks one address for each name. Prefers an address on another ATM's subnet, then IPv4 over
@@ -480,9 +528,29 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_known_name_keeps_its_address_if_it_has_no_other_or_is_told_to() {
+        let [last, new, local]: [IpAddr; 3] =
+            [[10, 0, 0, 1], [10, 0, 0, 2], [127, 0, 0, 1]].map(IpAddr::from);
+        for (are_kept, mut found, expected, warns) in [
+            (false, vec![], last, true),
+            (false, vec![local], last, true),
+            (false, vec![new], new, false),
+            (true, vec![new], last, true),
+            (true, vec![new, last], last, false),
+        ] {
+            let last = [("a".to_owned(), last)].into();
+            let known = KnownHosts { last, are_kept };
+            let warning = known.settle("a", &mut found);
+            assert_eq!((found, warning.is_some()), (vec![expected], warns));
+            assert_eq!(known.settle("b", &mut Vec::new()), None);
+        }
+    }
+
     #[tokio::test]
     async fn a_host_has_both_roles_by_any_of_its_addresses() {
-        let (file, _) = ClusterFile::parse("test", FILE.to_owned()).await.unwrap();
+        let parsed = ClusterFile::parse("test", FILE.to_owned(), &KnownHosts::default()).await;
+        let file = parsed.unwrap().file;
         let part = |name: Option<&str>, addresses: &[&str]| {
             let own = Names {
                 given: name.map(str::to_owned),

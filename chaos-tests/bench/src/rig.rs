@@ -85,6 +85,8 @@ ServerPool pool
   AddServer serv3 streams/1 discard/1
   AddServer serv4 streams/1 discard/1
   CheckServerFrequency 30
+  CheckServerTimeout 10
+  CheckPortFrequency 30
 EndServerPool
 VirtualHost vip announce=bgp active=all
   Address 10.1.0.100
@@ -123,6 +125,8 @@ const POOL: &str = "
 ServerPool poolN
   AddServer servN streams/1 echo/1 discard/1
   CheckServerFrequency 30
+  CheckServerTimeout 10
+  CheckPortFrequency 30
 EndServerPool
 VirtualHost vipN
   Address 10.1.0.10N

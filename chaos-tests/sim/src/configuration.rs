@@ -192,7 +192,7 @@ impl Pool {
             let _ = writeln!(text, "NAT\n  Gateway {GATEWAY}\nEndNAT");
         }
         for (index, host) in balanced() {
-            let _ = writeln!(text, "ServerPool Pool{index}\n{CHECKS}");
+            let _ = writeln!(text, "ServerPool Pool{index} fall=1\n{CHECKS}");
             for server in self.servers(host) {
                 let _ = writeln!(text, "  AddServer serv{server} lines{index}/1");
             }
@@ -281,7 +281,7 @@ impl Pool {
         if host.is_in_part {
             let _ = writeln!(
                 text,
-                "Part sim{options}\n  Addresses {address}\n  ServerNetwork 10.0.0.32/27{}\n\
+                "Part sim{options} fall=1\n  Addresses {address}\n  ServerNetwork 10.0.0.32/27{}\n\
                  {CHECKS}\nEndPart",
                 self.ping()
             );
@@ -343,7 +343,8 @@ impl Pool {
     }
 }
 
-const CHECKS: &str = "  CheckServerFrequency 200ms\n  CheckServerTimeout 100ms";
+const CHECKS: &str = "  CheckServerFrequency 200ms\n  CheckServerTimeout 100ms\n  \
+                      CheckPortFrequency 30\n  CheckPortTimeout 10";
 const TRACK_TIMES: &str = "interval=200ms timeout=200ms";
 
 /// Returns the first error that `conf` finds in a clusterserver.conf.

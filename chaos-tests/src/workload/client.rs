@@ -122,11 +122,9 @@ impl Atm {
     /// Applies `source` if version `expected` is current, and returns the new version number.
     pub(crate) async fn apply(&self, source: String, expected: u64) -> Result<u64, NoAnswer> {
         let request = self.request(v1::ApplyConfigRequest {
-            confirm_within_ms: 0,
             source,
             expected_version: expected,
-            comment: String::new(),
-            dry_run: false,
+            ..Default::default()
         });
         let mut client = self.client.clone();
         let reply = self.within(client.apply_config(request)).await?;

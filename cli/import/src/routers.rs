@@ -253,9 +253,8 @@ pub(crate) fn write_timing(routers: &[Router<'_>]) -> String {
     }
     let delay = first.get("advert_int", millis(10, 60_000)).unwrap_or(1000);
     text += &format!("  HeartBeatDelay {}\n", format_millis(delay));
-    if let Some(count) = first.get("down_timer_adverts", number(2, 100)) {
-        text += &format!("  MaxLostHeartbeats {count}\n");
-    }
+    let count = first.get("down_timer_adverts", number(2, 100)).unwrap_or(3);
+    text += &format!("  MaxLostHeartbeats {count}\n");
     if let Some(delay @ 100..) = first.get("garp_master_refresh", millis(0, u128::MAX)) {
         // Announcing more often does no harm.
         text += &format!("  SendArpDelay {}\n", format_millis(delay.min(3_600_000)));

@@ -189,7 +189,9 @@ impl Farm {
             pool += &format!("  AddServer {} {name}{weight}\n", server.name);
         }
         let mut options = translate_scheduling(service);
-        if udp && !nat && service.get("ops", parse_switch) == Some(true) {
+        // A sticky client keeps its server, so there is nothing to schedule for each packet.
+        let is_sticky = options.iter().any(|it| it.starts_with("sticky"));
+        if udp && !nat && service.get("ops", parse_switch) == Some(true) && !is_sticky {
             options.push("per-packet".to_owned());
         }
         options.extend(self.add_fallback(service, port)?);

@@ -1,6 +1,7 @@
 //! `atmctl config`: checks, shows, compares, edits and applies configurations.
 
 mod edit;
+mod effects;
 mod merge;
 mod servers;
 
@@ -42,6 +43,8 @@ struct ApplyResult {
     unchanged: bool,
     /// The resulting membership changes, one sentence per ATM.
     members: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    effects: Vec<v1::Effect>,
     problems: Vec<ConfigProblem>,
 }
 
@@ -57,10 +60,15 @@ pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), 
         ConfigCommand::Apply {
             file,
             expect_version,
+            force,
             options,
         } => {
-            let request = request(options, expect_version.unwrap_or_default(), "");
-            apply(global, &offline::check(file)?, &request).await
+            let request = v1::ApplyConfigRequest {
+                expected_version: expect_version.unwrap_or_default(),
+                force: *force,
+                ..request(options, 0, "")
+            };
+            apply(global, offline::check(file)?, &request).await
         }
         ConfigCommand::Edit(options) => edit::run(global, options).await,
         ConfigCommand::Rollback {
@@ -76,16 +84,15 @@ pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), 
     }
 }
 
-/// Builds a request without the configuration text. `action` is the default comment.
-fn request(
-    options: &VersionOptions,
-    expected_version: u64,
-    action: &str,
-) -> v1::ApplyConfigRequest {
+/// Builds a request without the configuration text, which is an edit of the current `version`
+/// unless that is 0. `action` is the default comment.
+fn request(options: &VersionOptions, version: u64, action: &str) -> v1::ApplyConfigRequest {
     let comment = options.comment.text();
     v1::ApplyConfigRequest {
         source: String::new(),
-        expected_version,
+        expected_version: version,
+        from_version: version,
+        force: false,
         comment: if comment.is_empty() {
             action.to_owned()
         } else {
@@ -120,6 +127,8 @@ async fn rollback(
 ) -> Result<(), CliError> {
     let current = fetch(global, 0, false).await?;
     let pending = super::status::fetch(global).await?.pending_confirmation;
+    // Whoever names no target or the current version knows what is undone.
+    let has_seen_all = number.is_none() || expected.is_some();
     let previous = current.versions.iter().filter(|it| **it < current.version);
     let number = (number.or(pending.map(|it| it.reverts_to))).or(previous.max().copied());
     let Some(number) = number else {
@@ -145,7 +154,11 @@ async fn rollback(
         )));
     }
     let action = format!("rollback to version {number}");
-    let request = request(options, expected.unwrap_or(current.version), &action);
+    let request = v1::ApplyConfigRequest {
+        from_version: number,
+        force: force || has_seen_all,
+        ..request(options, expected.unwrap_or(current.version), &action)
+    };
     let outcome = submit(global, &file, &request).await?;
     if matches!(outcome, Submitted::Accepted(_)) {
         show_change(&current, &file);
@@ -240,12 +253,17 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliEr
         _ => return Err(CliError::Usage("too many versions and files".to_owned())),
     };
     let text = |shown: v1::GetConfigResponse| (format!("version {}", shown.version), shown.source);
+    let between = |old, new| (effects::between(&old, &new), text(old), text(new));
     let shown = fetch(global, version, local).await?;
-    let (before, after) = match other.map(|other| (other, number(other))) {
-        Some((_, Some(other))) => (text(shown), text(fetch(global, other, local).await?)),
+    let (effects, before, after) = match other.map(|other| (other, number(other))) {
+        Some((_, Some(other))) => between(shown, fetch(global, other, local).await?),
         Some((file, None)) => {
             let checked = offline::check(Path::new(file))?;
-            (text(shown), (checked.name, checked.source))
+            let effects = match !local && shown.versions.iter().all(|it| *it <= shown.version) {
+                true => effects::of_file(global, &checked).await,
+                false => Vec::new(),
+            };
+            (effects, text(shown), (checked.name, checked.source))
         }
         None => {
             let known = shown.versions.iter();
@@ -255,15 +273,17 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliEr
                 let why = format!("version {first} is the oldest available version");
                 return Err(CliError::Refused(why));
             };
-            (text(fetch(global, earlier, local).await?), text(shown))
+            between(fetch(global, earlier, local).await?, shown)
         }
     };
     let difference = TextDiff::from_lines(&before.1, &after.1);
     let mut difference = difference.unified_diff();
     let difference = difference.header(&before.0, &after.0).to_string();
     match global.output {
-        Format::Json => output::print_json(&json!({ "difference": difference })),
-        Format::Table => output::print(&difference),
+        Format::Json => {
+            output::print_json(&json!({ "difference": difference, "effects": effects }))
+        }
+        Format::Table => output::print(&(difference + &effects::render(&effects))),
     }
 }
 
@@ -372,11 +392,20 @@ fn list(versions: &[u64]) -> String {
 
 async fn apply(
     global: &Global,
-    file: &ConfigFile,
+    mut file: ConfigFile,
     request: &v1::ApplyConfigRequest,
 ) -> Result<(), CliError> {
-    let outcome = submit(global, file, request).await?;
-    report(global, file, request, outcome).await
+    // The version in force is no new one, so it may have a service that cannot work.
+    if file.has_errors() {
+        let as_stored = offline::check_text(&file.name, &file.source);
+        if !as_stored.has_errors()
+            && (fetch(global, 0, false).await).is_ok_and(|it| it.source == file.source)
+        {
+            file = as_stored;
+        }
+    }
+    let outcome = submit(global, &file, request).await?;
+    report(global, &file, request, outcome).await
 }
 
 /// The outcome of an attempt to apply a file.
@@ -403,9 +432,9 @@ async fn submit(
         source: file.source.clone(),
         ..request.clone()
     };
-    let reply = client::change(global, async |mut admin| {
-        match admin.apply_config(request.clone()).await {
-            Ok(reply) => Ok(Submitted::Accepted(reply.into_inner())),
+    let reply = client::change(global, async |admin| {
+        match send(admin, request.clone()).await {
+            Ok(reply) => Ok(Submitted::Accepted(reply)),
             Err(status) if status.code() == Code::Aborted => {
                 Ok(Submitted::Outdated(status.message().to_owned()))
             }
@@ -417,6 +446,25 @@ async fn submit(
         }
     });
     reply.await
+}
+
+/// Makes a change, or its dry run by the call that a viewer may make.
+async fn send(
+    mut admin: client::Admin,
+    request: v1::ApplyConfigRequest,
+) -> Result<v1::ApplyConfigResponse, Status> {
+    if request.dry_run {
+        let change = Some(request.clone());
+        match admin
+            .preview_config(v1::PreviewConfigRequest { change })
+            .await
+        {
+            // During a rolling upgrade, the leader may not have that call yet.
+            Err(status) if status.code() == Code::Unimplemented => {}
+            reply => return Ok(reply?.into_inner().result.unwrap_or_default()),
+        }
+    }
+    Ok(admin.apply_config(request).await?.into_inner())
 }
 
 /// Prints the problems of `checked` and the outcome, then reports on any membership change.
@@ -459,8 +507,13 @@ async fn report(
         index: is_new.then_some(reply.index),
         unchanged: reply.unchanged,
         members: reply.members,
+        effects: reply.effects,
         problems,
     };
+    let effects = effects::render(&applied.effects);
+    if is_new {
+        output::log_verbatim(&effects);
+    }
     for member in &applied.members {
         output::log(format_args!("members: {}", printable(member)));
     }
@@ -474,9 +527,9 @@ async fn report(
     }
     match global.output {
         Format::Json => output::print_json(&applied),
-        Format::Table if request.dry_run && !reply.unchanged => {
-            output::print("dry run: the configuration is valid, and nothing was changed\n")
-        }
+        Format::Table if request.dry_run && !reply.unchanged => output::print(
+            &(effects + "dry run: the configuration is valid, and nothing was changed\n"),
+        ),
         Format::Table if reply.unchanged => output::print(&format!(
             "unchanged: version {} has the same content\n",
             reply.version
@@ -540,6 +593,7 @@ fn refused(problems: Vec<ConfigProblem>) -> ApplyResult {
         index: None,
         unchanged: false,
         members: Vec::new(),
+        effects: Vec::new(),
         problems,
     }
 }

@@ -1,5 +1,8 @@
 //! Applies and shows versions of the configuration.
 
+mod effects;
+mod new_version;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -7,35 +10,66 @@ use conf::Config;
 use failover::members::{PeerAddr, describe_changes};
 use futures_util::future::join_all;
 use model::command::{Refusal, Response as Outcome};
+use model::config::origin::Origin;
 use model::health::EventKind;
 use model::ids::ConfigNumber;
 use model::level::Level;
 use model::state::{ConfigVersion, Ineligibility, State};
 use proto::admin::v1;
 use tonic::Status;
+use trust::Role;
 
 use super::commit::{author, commit, refusal_status, refused, require_group};
-use super::{convert, errors, parts, stale_file};
+use super::{Api, convert, errors, parts, stale_file};
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
 use crate::cluster::peer::service::missing_programs as missing_here;
-use crate::cluster_file::{ClusterFile, ClusterFileError, peer_addrs_of};
+use crate::cluster::rpc::access;
+use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::off_link::is_on_link;
+use crate::host::Caller;
 use crate::timing::Timing;
 
+/// How often a file is checked again because another version was committed first.
+const ATTEMPTS_MAX: usize = 16;
+
 pub(super) async fn apply_config(
-    node: &Node,
-    dataplane: &Dataplane,
+    api: &Api,
+    request: v1::ApplyConfigRequest,
+) -> Result<v1::ApplyConfigResponse, Status> {
+    let mut attempts = 1;
+    loop {
+        match try_apply(api, request.clone()).await {
+            Err(status)
+                if status.code() == tonic::Code::Aborted
+                    && request.expected_version == 0
+                    && attempts < ATTEMPTS_MAX =>
+            {
+                attempts += 1
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+async fn try_apply(
+    api: &Api,
     mut request: v1::ApplyConfigRequest,
 ) -> Result<v1::ApplyConfigResponse, Status> {
+    let (node, dataplane) = (&*api.node, &*api.dataplane);
+    let checked_at = node.read(State::config_number);
     let before = node.read(|state| state.current().map(|it| it.config.atm_pool.atms.clone()));
     if let Some(before) = before.filter(|all| all.iter().any(|it| it.given_name.is_some()))
         && let Some(document) = conf::Document::parse(&request.source, [].into())
     {
         request.source = document.keep_atm_names(&before, false);
     }
-    let by = author(node, &request.comment)?;
+    let origin = match request.from_version {
+        0 => Origin::File,
+        _ => Origin::Edit,
+    };
+    let by = origin.sign(&author(node, &request.comment)?);
     if !matches!(request.confirm_within_ms, 0 | 1000..=86_400_000) {
         return Err(errors::invalid_field(
             "confirm_within_ms",
@@ -49,13 +83,14 @@ pub(super) async fn apply_config(
     if !request.dry_run && !is_in_force {
         require_group(node)?;
     }
-    let parsed = ClusterFile::parse("source", request.source).await;
-    let (file, found) = parsed.map_err(|error| match error {
-        ClusterFileError::Invalid { errors, .. } => errors::invalid_config(&errors),
-        ClusterFileError::Read { .. }
-        | ClusterFileError::Unresolved(_)
-        | ClusterFileError::Local { .. } => Status::failed_precondition(error.to_string()),
-    })?;
+    let source = std::mem::take(&mut request.source);
+    let (file, mut warnings) = new_version::prepare(node, source, request.from_version).await?;
+    // The comparison takes too long for the lock of the state.
+    let state = node.state_machine.state().0;
+    if !is_in_force {
+        stale_file::check(&state, &request, &file.source)?;
+    }
+    drop(state);
     check_ipv4(node, &file)?;
     node.read(|state| check_level(state, &file.config))?;
     node.read(|state| {
@@ -63,7 +98,6 @@ pub(super) async fn apply_config(
         state.catalog().validate_part_checks(file.resolved())
     })
     .map_err(refused)?;
-    let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();
     if Timing::from_pool(&file.config.atm_pool) != node.timing {
         let message =
             "HeartBeatDelay or MaxLostHeartbeats changed: restart each atmd to put it into force";
@@ -81,7 +115,14 @@ pub(super) async fn apply_config(
         }
     }
     warnings.extend(off_link_vips(node, dataplane, &file).await);
-    warnings.extend(missing_programs(node, &file.config).await);
+    // A viewer must not make the ATMs look for files, or connect to hosts, of its own choice.
+    let may_probe = !matches!(
+        access::original_caller(),
+        Some(Caller::Certified(who, ..)) if who.role < Role::Admin && request.dry_run
+    );
+    if may_probe {
+        warnings.extend(missing_programs(node, &file.config).await);
+    }
     warnings.extend(node.programs.refusals(&file.config).into_iter().map(|why| {
         let what = format!("{} will not use {why}", node.local.name);
         convert::general_warning("not-allowed", what)
@@ -92,10 +133,6 @@ pub(super) async fn apply_config(
     });
     let expected =
         (request.expected_version != 0).then_some(ConfigNumber(request.expected_version));
-    // A caller that names the version has seen it.
-    if expected.is_none() {
-        warnings.extend(node.read(|state| warn_of_undoing(state, &file.source)));
-    }
     let members = node.state_machine.members().into_values();
     let before = members.map(|atm| PeerAddr {
         address: node.channels.find(&atm.name, &atm.address),
@@ -112,7 +149,7 @@ pub(super) async fn apply_config(
         let what = "the version in force is not confirmed; after this one, nothing is reverted";
         warnings.push(convert::general_warning("ends-trial", what.into()));
     }
-    if !members.is_empty() {
+    if !members.is_empty() && may_probe {
         warnings.extend(risks(node, &before, &after).await);
     }
     if is_same
@@ -128,6 +165,7 @@ pub(super) async fn apply_config(
             ..Default::default()
         });
     }
+    let effects = effects::list(api, &file, request.dry_run).await;
     if request.dry_run {
         if let Some(expected) = expected.filter(|expected| *expected != current) {
             return Err(refused(Refusal::OtherVersion { expected, current }));
@@ -135,9 +173,12 @@ pub(super) async fn apply_config(
         return Ok(v1::ApplyConfigResponse {
             warnings,
             members,
+            effects,
             ..Default::default()
         });
     }
+    // The file was compared with one version, and may undo a change in the next.
+    let expected = expected.or((!request.force).then_some(checked_at));
     let version = file
         .proposal(expected, &by, node.unix_ms())
         .awaiting_confirmation(request.confirm_within_ms);
@@ -153,18 +194,8 @@ pub(super) async fn apply_config(
         warnings,
         unchanged: false,
         members,
+        effects,
     })
-}
-
-/// Warns if `source` seems to be older than the latest change.
-fn warn_of_undoing(state: &State, source: &str) -> Option<v1::Warning> {
-    let number = stale_file::find_undone(state, source)?;
-    let by = &state.versions().get(&number)?.by;
-    let what = format!(
-        "this file undoes the change of version {number}, by {by}: if it is only outdated, see \
-         `atmctl config diff {number}`, and return with `atmctl config rollback`"
-    );
-    Some(convert::general_warning("undoes-change", what))
 }
 
 /// Warns about VIPs that `file` newly announces by ARP but that are outside this ATM's networks.
@@ -355,7 +386,7 @@ pub(super) fn show_config(
     Ok(v1::GetConfigResponse {
         version: number.0,
         source: version.source.clone(),
-        applied_by: version.by.clone(),
+        applied_by: Origin::split(&version.by).0.to_owned(),
         hosts: hosts.collect(),
         versions,
         may_be_stale,
@@ -374,7 +405,7 @@ pub(super) fn show_config(
 fn applied((number, version): (&ConfigNumber, &ConfigVersion)) -> v1::AppliedVersion {
     v1::AppliedVersion {
         version: number.0,
-        applied_by: version.by.clone(),
+        applied_by: Origin::split(&version.by).0.to_owned(),
         applied_at_unix_ms: version.at_ms,
     }
 }

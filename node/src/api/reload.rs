@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use model::config::origin::Origin;
 use model::ids::ConfigNumber;
 use model::state::State;
 use proto::admin::v1;
@@ -55,12 +56,12 @@ struct Tracked {
 }
 
 /// The file as it was before any pending edit. It is stored, so that an edit survives a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Baseline {
     /// The last version that the file matched. `None` if the ATM started with this file and has
     /// never seen it applied.
     version: Option<ConfigNumber>,
-    digest: ConfigDigest,
+    file: ValidFile,
 }
 
 /// The stored form of a [`Baseline`]. It holds the text, because another release may print the same
@@ -71,8 +72,8 @@ struct StoredBaseline {
     source: Arc<str>,
 }
 
-#[derive(Clone)]
-struct ValidFile {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ValidFile {
     source: Arc<str>,
     digest: ConfigDigest,
 }
@@ -91,25 +92,18 @@ enum FileState {
     InForce,
     /// The file has not been edited, but a different version is in force.
     Outdated,
-    /// The file was in force until it was edited, and no version has been applied since.
+    /// The file has been edited, and is not in force.
     Edited,
-    /// The file has been edited, but the edit is based on an outdated version.
-    Conflicting,
-    /// Like `Conflicting`, and the file lacks a change that was made since that version.
-    Stale,
 }
 
 impl Baseline {
-    fn compare(self, file: ConfigDigest, in_force: (ConfigNumber, ConfigDigest)) -> FileState {
-        let (number, digest) = in_force;
-        if file == digest {
+    fn compare(&self, file: ConfigDigest, in_force: ConfigDigest) -> FileState {
+        if file == in_force {
             FileState::InForce
-        } else if file == self.digest {
+        } else if file == self.file.digest {
             FileState::Outdated
-        } else if self.digest == digest && self.version.is_none_or(|matched| matched == number) {
-            FileState::Edited
         } else {
-            FileState::Conflicting
+            FileState::Edited
         }
     }
 
@@ -117,8 +111,8 @@ impl Baseline {
     fn load(directory: &Path) -> Option<Self> {
         let bytes = fs::read(directory.join(BASELINE)).ok()?;
         let StoredBaseline { version, source } = serde_json::from_slice(&bytes).ok()?;
-        let digest = parse(BASELINE, source.as_bytes()).ok()?.digest;
-        Some(Self { version, digest })
+        let file = parse(BASELINE, source.as_bytes()).ok()?;
+        Some(Self { version, file })
     }
 }
 
@@ -153,7 +147,7 @@ impl Reloader {
                 && let Some((number, compared)) = self.compare(&api.node).await
             {
                 let edited = compared.ok().filter(|(file, state)| {
-                    matches!(state, FileState::Edited | FileState::Conflicting)
+                    *state == FileState::Edited
                         && at_start == Some(file.digest)
                         && *first_version.get_or_insert(number) == number
                 });
@@ -162,7 +156,10 @@ impl Reloader {
                     && !api.node.serves_alone()
                     && is_on_all_atms(&api.node, file.digest).await
                 {
-                    let outcome = self.apply(admin, &file, number, "restart").await;
+                    let outcome = match self.check_edit(&api.node, &file).await {
+                        Ok(()) => self.apply(admin, &file, number, "restart").await,
+                        Err(refusal) => Err(refusal),
+                    };
                     if !outcome.as_ref().is_err_and(is_transient) {
                         self.log(&outcome);
                         at_start = None;
@@ -213,20 +210,64 @@ impl Reloader {
         let (number, compared) =
             compared.ok_or_else(|| errors::try_again("this ATM has not caught up yet"))?;
         let (file, state) = compared.map_err(refused)?;
-        let may_apply = match state {
-            FileState::InForce => return Ok(unchanged(number)),
-            FileState::Edited => true,
-            FileState::Conflicting => is_on_all_atms(&api.node, file.digest).await,
-            FileState::Outdated | FileState::Stale => false,
-        };
-        if may_apply {
-            return self.apply(admin, &file, number, "reload").await;
+        match state {
+            FileState::InForce => Ok(unchanged(number)),
+            FileState::Edited => {
+                let checked = self.check_edit(&api.node, &file).await;
+                checked.map_err(|refusal| Status::aborted(refusal.message()))?;
+                self.apply(admin, &file, number, "reload").await
+            }
+            FileState::Outdated => {
+                let path = self.settings.cluster_config.display();
+                Err(Status::aborted(format!(
+                    "the file is not based on the version in force ({number}), and was not edited; \
+                     `atmctl config diff {path}` shows how they differ"
+                )))
+            }
         }
-        let path = self.settings.cluster_config.display();
-        Err(Status::aborted(format!(
-            "the file is not based on the version in force ({number}); `atmctl config diff {path}` \
-             shows what it would change, and `atmctl config apply {path}` applies it"
-        )))
+    }
+
+    /// Fails if the edited `file` would undo a change that was made since its baseline.
+    async fn check_edit(&self, node: &Node, file: &ValidFile) -> Result<(), Status> {
+        let baseline = self.tracked.lock().await.baseline.clone();
+        baseline.map_or(Ok(()), |it| {
+            refuse_losses(&node.state_machine.state().0, &it, file)
+        })
+    }
+
+    /// Returns this ATM's file if `request` applies an edit of it. Its base is then known, so this
+    /// fails wherever a reload would.
+    pub(super) async fn check_own_file(
+        &self,
+        admin: &AdminService,
+        request: &mut v1::ApplyConfigRequest,
+    ) -> Result<Option<ValidFile>, Status> {
+        let (Ok(api), Ok((file, baseline))) = (admin.api(), self.read().await) else {
+            return Ok(None);
+        };
+        if *file.source != request.source || file.digest == baseline.file.digest {
+            return Ok(None);
+        }
+        let state = api.node.state_machine.state().0;
+        let number = state.config_number();
+        let is_known = baseline.version.is_some_and(|it| it <= number);
+        let names_version = request.expected_version != 0 || request.from_version != 0;
+        if is_known && !names_version && !request.force {
+            refuse_losses(&state, &baseline, &file)?;
+            // The leader would take the last file for the base, and protect edits that this file
+            // has had.
+            if state.origin(number) == Some(Origin::Edit) {
+                request.expected_version = number.0;
+            }
+        }
+        Ok(Some(file))
+    }
+
+    /// Updates the baseline at once, because the file may be edited again before the next poll.
+    pub(super) async fn note_applied(&self, file: &ValidFile, version: u64) {
+        let tracked = &mut *self.tracked.lock().await;
+        self.set_baseline(tracked, Some(ConfigNumber(version)), file)
+            .await;
     }
 
     /// Fails if atmd.toml has changed, because a reload cannot apply it.
@@ -264,10 +305,7 @@ impl Reloader {
         };
         let applied = admin.apply_config(Request::new(request)).await?;
         let applied = applied.into_inner();
-        // Update the baseline now, because the file may be edited again before the next poll.
-        let version = Some(ConfigNumber(applied.version));
-        self.set_baseline(&mut *self.tracked.lock().await, version, file)
-            .await;
+        self.note_applied(file, applied.version).await;
         Ok(v1::ReloadConfigResponse {
             version: applied.version,
             unchanged: applied.unchanged,
@@ -295,19 +333,18 @@ impl Reloader {
         let current = current.filter(|_| node.has_caught_up())?;
         let mut tracked = self.tracked.lock().await;
         tracked.in_force.take_if(|(it, _)| *it != current.number);
-        let in_force = || (current.number, digest_of(&current.file));
+        // Read the version as this release reads a file, whose defaults may be other ones.
+        let in_force = || {
+            let source = node.read(|it| Some(it.versions().get(&current.number)?.source.clone()));
+            let file = source.and_then(|it| parse("", it.as_bytes()).ok());
+            let digest = file.map_or_else(|| digest_of(&current.file), |it| it.digest);
+            (current.number, digest)
+        };
         let (number, digest) = *tracked.in_force.get_or_insert_with(in_force);
         let mut unapplied = None;
         let compared = read.map(|(file, baseline)| {
-            let is_stale = |state: &State| match baseline.version {
-                Some(base) => stale_file::loses_changes(state, base, &file.source),
-                None => stale_file::find_undone(state, &file.source).is_some(),
-            };
-            let mut state = baseline.compare(file.digest, (number, digest));
-            if state == FileState::Conflicting && node.read(is_stale) {
-                state = FileState::Stale;
-            }
-            let was_in_force = file.digest == baseline.digest && baseline.version.is_some();
+            let state = baseline.compare(file.digest, digest);
+            let was_in_force = file.digest == baseline.file.digest && baseline.version.is_some();
             unapplied = (state != FileState::InForce && !was_in_force).then_some(file.digest);
             (file, state)
         });
@@ -319,13 +356,11 @@ impl Reloader {
                 None
             }
             Ok((_, FileState::Outdated)) => None,
-            Ok((_, FileState::Edited | FileState::Conflicting | FileState::Stale)) => {
-                Some(format!(
-                    "{path} on {name} was edited and differs from version {number} in force: \
+            Ok((_, FileState::Edited)) => Some(format!(
+                "{path} on {name} was edited and differs from version {number} in force: \
                      `atmctl config diff {path}` shows how, and `atmctl config apply {path}` \
                      applies it"
-                ))
-            }
+            )),
             Err(FileError::Invalid(_)) => Some(format!(
                 "{path} on {name} has errors (`atmctl config check {path}` shows them); version \
                  {number} stays in force"
@@ -359,7 +394,7 @@ impl Reloader {
             let stored = host::blocking(&*self.host, move || Baseline::load(&directory));
             tracked.baseline = stored.await.ok().flatten();
         }
-        let baseline = match tracked.baseline {
+        let baseline = match tracked.baseline.clone() {
             Some(baseline) => baseline,
             None => self.set_baseline(&mut tracked, None, &file).await,
         };
@@ -372,9 +407,9 @@ impl Reloader {
         version: Option<ConfigNumber>,
         file: &ValidFile,
     ) -> Baseline {
-        let (digest, source) = (file.digest, Arc::clone(&file.source));
-        let baseline = Baseline { version, digest };
-        if tracked.baseline.replace(baseline) != Some(baseline) {
+        let (file, source) = (file.clone(), Arc::clone(&file.source));
+        let baseline = Baseline { version, file };
+        if tracked.baseline.replace(baseline.clone()).as_ref() != Some(&baseline) {
             let stored = StoredBaseline { version, source };
             let directory = self.settings.data_dir.clone();
             let saved = host::blocking(&*self.host, move || stored.save(&directory));
@@ -384,6 +419,28 @@ impl Reloader {
         }
         baseline
     }
+}
+
+/// Fails if `file`, which is an edit of `baseline`, would undo a later change.
+fn refuse_losses(state: &State, baseline: &Baseline, file: &ValidFile) -> Result<(), Status> {
+    // The cluster may have added the names of ATMs, and former defaults. Those are no changes.
+    let atms = state.current().map_or(&[][..], |it| &it.file.atm_pool.atms);
+    let [base, source] = [&baseline.file, file].map(|it| {
+        let document = conf::Document::parse(&it.source, [].into());
+        document.map_or_else(
+            || it.source.to_string(),
+            |it| it.keep_atm_names(atms, false),
+        )
+    });
+    let is_former = baseline
+        .version
+        .is_some_and(|it| state.origin(it).is_none());
+    let base = match is_former && state.origin(state.config_number()) == Some(Origin::Edit) {
+        true => conf::keep_former_defaults(&base, &base),
+        false => base,
+    };
+    let since = baseline.version.unwrap_or(ConfigNumber(0));
+    stale_file::refuse_losses(state, (since, &base), &source)
 }
 
 fn parse(name: &str, bytes: &[u8]) -> Result<ValidFile, FileError> {
@@ -426,30 +483,26 @@ fn unchanged(version: ConfigNumber) -> v1::ReloadConfigResponse {
 
 #[cfg(test)]
 mod tests {
-    use super::FileState::{Conflicting, Edited, InForce, Outdated};
+    use super::FileState::{Edited, InForce, Outdated};
     use super::*;
 
     #[test]
-    fn only_an_edit_of_the_version_in_force_is_free_of_conflicts() {
+    fn a_file_counts_as_edited_only_if_it_differs_from_its_baseline() {
         let [a, b, c] = [[1; 32], [2; 32], [3; 32]];
-        for (matched, file, in_force, expected) in [
-            (Some(1), a, (1, a), InForce),
-            (Some(1), b, (2, b), InForce),
-            (Some(1), a, (2, b), Outdated),
-            (Some(1), b, (1, a), Edited),
-            (Some(1), c, (2, b), Conflicting),
-            // This file was applied as version 2, which was reverted while the ATM was down.
-            (Some(1), b, (3, a), Conflicting),
-            (None, a, (5, b), Outdated),
-            (None, b, (5, a), Edited),
-            (None, c, (5, b), Conflicting),
+        let file = ValidFile {
+            source: "".into(),
+            digest: a,
+        };
+        let version = None;
+        let baseline = Baseline { version, file };
+        for (file, in_force, expected) in [
+            (a, a, InForce),
+            (b, b, InForce),
+            (a, b, Outdated),
+            (b, a, Edited),
+            (c, b, Edited),
         ] {
-            let baseline = Baseline {
-                version: matched.map(ConfigNumber),
-                digest: a,
-            };
-            let found = baseline.compare(file, (ConfigNumber(in_force.0), in_force.1));
-            assert_eq!(found, expected, "{matched:?} {} {}", file[0], in_force.0);
+            assert_eq!(baseline.compare(file, in_force), expected);
         }
     }
 }

@@ -13,7 +13,7 @@ use tonic::Status;
 use super::relay::CHANGE_TIMEOUT;
 use super::{AdminService, Api};
 use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster_file::ClusterFile;
+use crate::cluster_file::{ClusterFile, KnownHosts};
 use crate::host::Host;
 use crate::timing::poll_until;
 
@@ -62,7 +62,11 @@ impl AdminService {
         }
         let source =
             Document::parse(source, [].into())?.keep_atm_names(&before.config.atm_pool.atms, true);
-        let (new, _) = ClusterFile::parse("source", source).await.ok()?;
+        let known = KnownHosts::fallback(before.hosts.clone());
+        let new = ClusterFile::parse("source", source, &known)
+            .await
+            .ok()?
+            .file;
         new.atms().iter().any(is_here).then(|| (before.atms(), new))
     }
 

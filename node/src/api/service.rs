@@ -51,6 +51,30 @@ impl AdminService {
         let _ = self.api.set(api);
     }
 
+    async fn change_config(
+        &self,
+        mut request: Request<v1::ApplyConfigRequest>,
+    ) -> Result<Response<v1::ApplyConfigResponse>, Status> {
+        let own_file = match relay::is_relayed(&request) {
+            true => None,
+            false => {
+                self.reloader
+                    .check_own_file(self, request.get_mut())
+                    .await?
+            }
+        };
+        self.renumber(request.get_mut()).await?;
+        let api = self.api()?;
+        let here = |message| config::apply_config(api, message);
+        let done = relay::at_leader(&api.node, request, remote!(apply_config), here).await?;
+        if let Some(file) = own_file.filter(|_| done.get_ref().version != 0) {
+            self.reloader
+                .note_applied(&file, done.get_ref().version)
+                .await;
+        }
+        Ok(done)
+    }
+
     pub(super) fn api(&self) -> Result<&Api, Status> {
         self.api.get().map(Arc::as_ref).ok_or_else(|| {
             errors::try_again(
@@ -164,7 +188,7 @@ impl admin_service_server::AdminService for AdminService {
 
     async fn apply_config(
         &self,
-        mut request: Request<v1::ApplyConfigRequest>,
+        request: Request<v1::ApplyConfigRequest>,
     ) -> Result<Response<v1::ApplyConfigResponse>, Status> {
         // Keep the configuration text out of the audit log. The version history already stores it.
         let shown = v1::ApplyConfigRequest {
@@ -172,16 +196,33 @@ impl admin_service_server::AdminService for AdminService {
             ..request.get_ref().clone()
         };
         let audit = Audit::begin_as("ApplyConfig", &request, &shown);
-        let api = match self
-            .renumber(request.get_mut())
-            .await
-            .and_then(|()| self.api())
-        {
-            Ok(api) => api,
-            Err(status) => return audit.end(Err(status)),
+        audit.end(self.change_config(request).await)
+    }
+
+    async fn preview_config(
+        &self,
+        request: Request<v1::PreviewConfigRequest>,
+    ) -> Result<Response<v1::PreviewConfigResponse>, Status> {
+        let is_relayed = relay::is_relayed(&request);
+        let (metadata, extensions, message) = request.into_parts();
+        let mut change = v1::ApplyConfigRequest {
+            dry_run: true,
+            ..message.change.unwrap_or_default()
         };
-        let here = |message| config::apply_config(&api.node, &api.dataplane, message);
-        audit.end(relay::at_leader(&api.node, request, remote!(apply_config), here).await)
+        if !is_relayed {
+            self.reloader.check_own_file(self, &mut change).await?;
+        }
+        self.renumber(&mut change).await?;
+        let api = self.api()?;
+        let here = |message: v1::PreviewConfigRequest| async move {
+            let result = config::apply_config(api, message.change.unwrap_or_default()).await?;
+            let result = Some(result);
+            Ok(v1::PreviewConfigResponse { result })
+        };
+        let change = Some(change);
+        let request =
+            Request::from_parts(metadata, extensions, v1::PreviewConfigRequest { change });
+        relay::at_leader(&api.node, request, remote!(preview_config), here).await
     }
 
     async fn reload_config(

@@ -18,7 +18,7 @@ use super::commit::{author, await_linearizable, commit, commit_change, require_g
 use super::relay::voter_names;
 use super::{Api, config, errors};
 use crate::cluster::Node;
-use crate::cluster_file::{ClusterFile, ClusterFileError, peer_address};
+use crate::cluster_file::{ClusterFile, ClusterFileError, KnownHosts, peer_address};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -192,17 +192,16 @@ pub(super) async fn admit_host(
     }
     let (mut with_host, mut added_version) = (None, 0);
     if let Some(added) = &place.added {
-        with_host = Some(check_addition(node, added, &place).await?);
+        with_host = Some(check_addition(node, &file, added, &place).await?);
         if !request.dry_run {
             let version = v1::ApplyConfigRequest {
                 source: added.clone(),
                 expected_version: number.0,
+                from_version: number.0,
                 comment: format!("a new {} joins", token.role),
                 ..Default::default()
             };
-            added_version = config::apply_config(node, &api.dataplane, version)
-                .await?
-                .version;
+            added_version = config::apply_config(api, version).await?.version;
         }
     }
     if !request.dry_run {
@@ -299,15 +298,24 @@ fn check_claim(applicant: &Applicant<'_>, place: &Place, is_held: bool) -> Resul
 }
 
 /// Checks that the configuration `added` can be applied and lists the host at its address.
-async fn check_addition(node: &Node, added: &str, place: &Place) -> Result<ClusterFile, Status> {
+async fn check_addition(
+    node: &Node,
+    current: &ClusterFile,
+    added: &str,
+    place: &Place,
+) -> Result<ClusterFile, Status> {
     let Place { name, address, .. } = place;
     let refuse = |why| Status::failed_precondition(format!("{name} cannot be added: {why}"));
     if node.read(|state| state.confirmed_commit().is_some()) {
         let why = "the version in force awaits `atmctl config confirm`";
         return Err(refuse(why.to_owned()));
     }
-    let parsed = ClusterFile::parse("the new version", added.to_owned()).await;
-    let (file, _) = parsed.map_err(|error| match error {
+    let known = KnownHosts {
+        last: current.hosts.clone(),
+        are_kept: true,
+    };
+    let parsed = ClusterFile::parse("the new version", added.to_owned(), &known).await;
+    let file = parsed.map(|it| it.file).map_err(|error| match error {
         // The host must not see the lines of the configuration.
         ClusterFileError::Invalid { logged, .. } => refuse(logged),
         ClusterFileError::Read { .. }

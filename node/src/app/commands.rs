@@ -15,7 +15,7 @@ use super::{App, Failure, atm_role, find_roles, interfaces};
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster::rpc::channels::admin_client;
-use crate::cluster_file::ClusterFile;
+use crate::cluster_file::{ClusterFile, KnownHosts};
 use crate::host::{Host, KeyringError, Programs, listener, realtime, user};
 use crate::real_server::role;
 use crate::settings::Settings;
@@ -32,7 +32,10 @@ impl App {
     /// a missing or forbidden program, with which a running cluster's hosts start nevertheless.
     pub async fn check(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
         user::configured_user(settings)?;
-        let file = ClusterFile::load(&settings.cluster_config).await?;
+        let last = atm_role::last_in_force(&settings.data_dir);
+        let known = KnownHosts::fallback(last.map(|it| it.hosts).unwrap_or_default());
+        let parsed = ClusterFile::read(&settings.cluster_config, &known).await?;
+        let file = parsed.file;
         let (_, part) = find_roles(settings, host, Ok(file.clone()))?;
         let settings = &interfaces::complete(settings, host, &[&file], &part)?;
         let mut roles = Vec::new();
@@ -54,6 +57,7 @@ impl App {
         if settings.has_chosen_interfaces && !settings.interfaces.is_empty() {
             report.push(format!("it uses {}", settings.interfaces.join(", ")));
         }
+        report.extend(parsed.kept_addresses);
         Ok(report)
     }
 

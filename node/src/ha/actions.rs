@@ -8,6 +8,7 @@ use failover::controller::{Action, Outcome};
 use failover::lease::lease_wait;
 use model::Instant;
 use model::command::{Command, Control, Response};
+use model::config::origin::Origin;
 use model::ids::ConfigNumber;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;
@@ -47,7 +48,8 @@ impl Driver {
         match action {
             Action::ProposeConfig => {
                 let file = self.file.clone();
-                let first = file.proposal(Some(ConfigNumber(0)), name, node.unix_ms());
+                let by = Origin::File.sign(name);
+                let first = file.proposal(Some(ConfigNumber(0)), &by, node.unix_ms());
                 let response = self.propose(first, limit).await?;
                 if let Response::Applied(number) = response {
                     info!(version = number.0, "first configuration committed");

@@ -31,10 +31,6 @@ pub const CHECK_FREQUENCY_DEFAULT: Duration = Duration::from_secs(2);
 /// Default value for `CheckServerTimeout` and `CheckPortTimeout`. It allows for one lost SYN, which
 /// is retransmitted after a second (RFC 6298 section 2).
 pub const CHECK_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
-/// Default interval if a pool sets any check interval or timeout, as in TurboLinux Cluster Server.
-pub const CHECK_FREQUENCY_CLASSIC: Duration = Duration::from_secs(30);
-/// Default timeout if a pool sets any check interval or timeout, as in TurboLinux Cluster Server.
-pub const CHECK_TIMEOUT_CLASSIC: Duration = Duration::from_secs(10);
 /// Minimum interval between health checks. A check may start a process on every ATM, so more than
 /// ten per second would be a significant load.
 pub const CHECK_FREQUENCY_MIN: Duration = Duration::from_millis(100);
@@ -44,11 +40,9 @@ pub const CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 /// pointless.
 pub const CHECK_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Default value for `rise=`, and for `fall=` if a pool sets any check interval or timeout.
-/// TurboLinux Cluster Server had neither option.
-pub const RISE_FALL_DEFAULT: u32 = 1;
-/// Default value for `fall=` if a pool sets no check interval or timeout. One lost ping must not
-/// take a server out of rotation.
+/// Default value for `rise=`.
+pub const RISE_DEFAULT: u32 = 1;
+/// Default value for `fall=`. One lost ping must not take a server out of rotation.
 pub const FALL_DEFAULT: u32 = 2;
 /// Maximum value for `rise=` and `fall=`. A hundred checks take ten seconds at the shortest
 /// interval; for a longer delay, increase the interval.
@@ -64,8 +58,6 @@ pub const SEND_ARP_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// Default value for `HeartBeatDelay`.
 pub const HEARTBEAT_DELAY_DEFAULT: Duration = Duration::from_millis(200);
-/// The default `HeartBeatDelay` in a pool that sets `MaxLostHeartbeats`.
-pub const HEARTBEAT_DELAY_CLASSIC: Duration = Duration::from_secs(1);
 /// Minimum value for `HeartBeatDelay`. Below this, scheduling and disk jitter on a busy host would
 /// look like a failure.
 pub const HEARTBEAT_DELAY_MIN: Duration = Duration::from_millis(10);
@@ -75,8 +67,6 @@ pub const HEARTBEAT_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Default value for `MaxLostHeartbeats`.
 pub const MAX_LOST_HEARTBEATS_DEFAULT: u32 = 5;
-/// The default `MaxLostHeartbeats` in a pool that sets `HeartBeatDelay`.
-pub const MAX_LOST_HEARTBEATS_CLASSIC: u32 = 3;
 /// Minimum value for `MaxLostHeartbeats`. A single lost packet must not cause a failover.
 pub const MAX_LOST_HEARTBEATS_MIN: u32 = 2;
 /// Maximum value for `MaxLostHeartbeats`. A higher value would in effect disable failure detection.

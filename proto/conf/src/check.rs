@@ -20,7 +20,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use super::code::Code;
-use super::diagnostic::{Diagnostic, Finding, LineIndex};
+use super::diagnostic::{Diagnostic, Finding, LineIndex, Severity};
 use super::findings::Findings;
 use super::keywords::{BlockKind, Directive, NOTIFY_OPTIONS};
 use super::lex::{FILE_BYTES_MAX, Token};
@@ -128,6 +128,19 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
 }
 
 impl CheckedFile {
+    /// Applies the rules for a new version, in which a service that cannot work as written is an
+    /// error. [`check`] only warns of it, because a stored version may have one.
+    #[must_use]
+    pub fn for_new_version(mut self) -> Self {
+        for found in &mut self.diagnostics {
+            if found.code.breaks_service() {
+                found.severity = Severity::Error;
+                self.config = None;
+            }
+        }
+        self
+    }
+
     /// Runs [`Config::problems`] and locates each problem in `source`, which must be the text that
     /// was checked. Omits problems that are already in `self.diagnostics`.
     #[must_use]

@@ -138,7 +138,7 @@ codes! {
     SourceWithoutNat = "source-without-nat",
     /// A server has `port=`, but its method is not `nat` or one of its services has several ports.
     PortNotPossible = "port-not-possible",
-    /// `per-packet` is set on a TCP service, or on a service that a `nat` server offers.
+    /// `per-packet` is set on a TCP service, a sticky one, or one that a `nat` server offers.
     PerPacketNotPossible = "per-packet-not-possible",
     /// A service with `standby=` has a fallback, or its check cannot detect a standby.
     StandbyNotPossible = "standby-not-possible",
@@ -183,6 +183,17 @@ codes! {
     OutsideNetwork = "outside-network",
     /// A `nat` server is outside the `Subnet` of the `NAT` block.
     OutsideSubnet = "outside-subnet",
+}
+
+impl Code {
+    /// Returns true if a service with this problem cannot work as written.
+    #[must_use]
+    pub const fn breaks_service(self) -> bool {
+        matches!(
+            self,
+            Self::TcpOnlyAgent | Self::TlsNotSpoken | Self::PerPacketNotPossible
+        )
+    }
 }
 
 impl fmt::Display for Code {

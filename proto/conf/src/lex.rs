@@ -46,6 +46,14 @@ impl<'a> Token<'a> {
     }
 }
 
+/// Returns the words of each line, without comments. Nothing is validated.
+#[must_use]
+pub fn words(source: &str) -> Vec<Vec<&str>> {
+    let lines = lines(source, &mut Findings::default()).into_iter();
+    let texts = lines.map(|line| line.into_iter().map(|word| word.text).collect());
+    texts.collect()
+}
+
 /// Returns the byte range from the first to the last of `words`, which must be on one line.
 pub(super) fn span_of(words: &[Token<'_>]) -> Option<Range<usize>> {
     Some(words.first()?.span().start..words.last()?.span().end)

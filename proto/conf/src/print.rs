@@ -4,7 +4,7 @@ use std::fmt::{self, Write};
 use std::net::IpAddr;
 
 use super::announce::Announce;
-use super::bounds::RISE_FALL_DEFAULT;
+use super::bounds::{CHECK_FREQUENCY_DEFAULT, CHECK_TIMEOUT_DEFAULT, FALL_DEFAULT, RISE_DEFAULT};
 use super::lex::LINE_BYTES_MAX;
 use super::nat::Outbound;
 use super::part::Part;
@@ -326,10 +326,16 @@ fn write_server_pool(text: &mut String, pool: &ServerPool) -> fmt::Result {
 
 /// Ends the opening line of a block with `rise=` and `fall=`.
 fn write_thresholds(text: &mut String, pool: &ServerPool) -> fmt::Result {
-    for (option, count) in [("rise", pool.rise), ("fall", pool.fall)] {
-        if count != RISE_FALL_DEFAULT {
-            write!(text, " {option}={count}")?;
-        }
+    if pool.rise != RISE_DEFAULT {
+        write!(text, " rise={}", pool.rise)?;
+    }
+    // Releases compare files by a hash of this text (ADR-0050). It has always had `fall=2` for a
+    // block that sets nothing.
+    let has_default_times = [pool.check_server_frequency, pool.check_port_frequency]
+        == [CHECK_FREQUENCY_DEFAULT; 2]
+        && [pool.check_server_timeout, pool.check_port_timeout] == [CHECK_TIMEOUT_DEFAULT; 2];
+    if pool.fall != FALL_DEFAULT || has_default_times {
+        write!(text, " fall={}", pool.fall)?;
     }
     writeln!(text)
 }

@@ -126,8 +126,7 @@ fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'
 
 /// Warns if a service's built-in check would always fail, regardless of the server's health.
 ///
-/// These are not errors, because TurboLinux files and versions that were already committed must
-/// stay valid.
+/// These are errors only [for a new version](crate::CheckedFile::for_new_version).
 fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_>) {
     let agent = &service.agent;
     let options = &service.agent_options;

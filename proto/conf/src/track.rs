@@ -66,7 +66,7 @@ impl Track {
             check,
             interval: bounds::TRACK_INTERVAL_DEFAULT,
             timeout: bounds::CHECK_TIMEOUT_DEFAULT,
-            rise: bounds::RISE_FALL_DEFAULT,
+            rise: bounds::RISE_DEFAULT,
             fall: bounds::FALL_DEFAULT,
             drops_address: false,
             weight: 0,

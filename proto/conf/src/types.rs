@@ -696,7 +696,7 @@ impl ServerPool {
             check_server_timeout: bounds::CHECK_TIMEOUT_DEFAULT,
             check_port_frequency: bounds::CHECK_FREQUENCY_DEFAULT,
             check_port_timeout: bounds::CHECK_TIMEOUT_DEFAULT,
-            rise: bounds::RISE_FALL_DEFAULT,
+            rise: bounds::RISE_DEFAULT,
             fall: bounds::FALL_DEFAULT,
         }
     }

@@ -48,7 +48,8 @@ fn start(at: fn(Ipv4Addr) -> IpAddr, agent: &str) -> Option<TestCluster> {
         writeln!(pool, " AddServer by{port} udp{port}/1 tcp{port}/1").unwrap();
     }
     let text = format!(
-        "Services\n{services}EndServices\nServers\n{servers}EndServers\nServerPool pool\n{pool} \
+        "Services\n{services}EndServices\nServers\n{servers}EndServers\nServerPool pool fall=1\n\
+         {pool} CheckServerFrequency 30\n CheckServerTimeout 10\n \
          CheckPortFrequency 2\n CheckPortTimeout 2\nEndServerPool\nAtmPool ATMs\n AddAtm 10.1.0.1\n\
          EndAtmPool\nVirtualHost vip\n Address {}\n AddAtmPool ATMs\n AddServerPool pool\n\
          EndVirtualHost\n",

@@ -139,8 +139,10 @@ fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others
     }
     let mut pool = format!("Services\n Service lines tcp:{LINES_PORT} connect\nEndServices\n");
     pool += "Servers\n Server a 10.1.0.1 tunnel\n Server b 10.1.0.2 tunnel\n \
-             Server c 10.1.0.13 tunnel\nEndServers\nServerPool pool\n AddServer a lines/1\n \
-             AddServer b lines/1\n AddServer c lines/1\n CheckPortFrequency 1\nEndServerPool\n";
+             Server c 10.1.0.13 tunnel\nEndServers\nServerPool pool fall=1\n AddServer a lines/1\n \
+             AddServer b lines/1\n AddServer c lines/1\n CheckPortFrequency 1\n \
+             CheckPortTimeout 10\n CheckServerFrequency 30\n CheckServerTimeout 10\n\
+             EndServerPool\n";
     let cluster = start!(Spec::file(configuration(&pool, " AddServerPool pool\n")).http());
     // A backup replies from the address as a server, which the observer takes for an owner.
     cluster.waive(Checker::SingleOwner);

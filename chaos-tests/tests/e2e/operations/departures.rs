@@ -29,7 +29,9 @@ fn configuration(weights: [Option<u16>; 2]) -> String {
             let offers = offers.collect::<Option<Vec<_>>>()?.join(" ");
             Some(format!("AddServer serv{number} {offers}\n"))
         });
-        String::from_iter(lines) + "CheckPortFrequency 500ms\nEndServerPool"
+        String::from_iter(lines)
+            + "CheckServerFrequency 30\nCheckServerTimeout 10\n"
+            + "CheckPortFrequency 500ms\nCheckPortTimeout 10\nEndServerPool"
     };
     let (plain, sticky) = (pool(&["lines", "echo"]), pool(&["kept"]));
     format!(
@@ -37,7 +39,7 @@ fn configuration(weights: [Option<u16>; 2]) -> String {
          Service kept tcp:{LINES_PORT} connect sticky persist=3h\n\
          Service echo udp:{ECHO_PORT} connect send=ping expect=ping\nEndServices\n\
          Servers\nServer serv1 10.1.0.11 direct\nServer serv2 10.1.0.12 direct\nEndServers\n\
-         ServerPool Plain\n{plain}\nServerPool Sticky\n{sticky}\n\
+         ServerPool Plain fall=1\n{plain}\nServerPool Sticky fall=1\n{sticky}\n\
          AtmPool\nAddAtm 10.1.0.1\nAddAtm 10.1.0.2\nAddAtm 10.1.0.3\nEndAtmPool\n\
          VirtualHost 10.1.0.100\nAddServerPool Plain\nEndVirtualHost\n\
          VirtualHost 10.1.0.101\nAddServerPool Sticky\nEndVirtualHost\n"

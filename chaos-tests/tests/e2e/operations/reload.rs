@@ -76,12 +76,16 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     assert!(reload("atm1").unwrap().contains("already in force"));
     reload("serv1").unwrap();
 
-    // `config apply` cannot know what a file is based on, and so only warns.
-    let undone = cluster.apply("atm1", &file(4), &["--dry-run"]).stderr;
-    assert!(
-        undone.contains("undoes the change of version 5"),
-        "{undone}"
-    );
+    // `config apply` knows the base of an ATM's own file too, and has the same rule.
+    assert_success(cluster.apply("atm1", &file(6), &[]));
+    wait_for(6, false);
+    let stale = file(4).replace("255.255.255.0", "255.0.0.0");
+    copy_text(&["atm1"], &stale);
+    let refused = cluster.apply("atm1", &stale, &[]);
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains("`ConnectionTimeout"), "{refused:?}");
+    assert_success(cluster.apply("atm1", &stale, &["--force"]));
+    wait_for(7, false);
 
     let settings = cluster.file("atm1", "atmd.toml");
     let changed = "lock_memory = true\n".to_owned() + &fs::read_to_string(&settings).unwrap();

@@ -14,6 +14,7 @@ mod p03_catch_up_first;
 mod p04_same_state;
 mod p05_every_packet_is_counted;
 mod p06_full_table;
+mod p07_changes;
 mod p07_config_is_a_transaction;
 mod p07_damaged_files;
 mod p08_clones;

@@ -91,6 +91,18 @@ fn opens(shape: &str, text: &str, builder: fn() -> Builder) {
         for atm in cluster.atms() {
             assert!(!has(&atm, "former"), "{}", cluster.log(&atm));
         }
+        // These releases gave `fall=1` to a pool that sets a time, and a rollback keeps that.
+        if shape == "three"
+            && ["0.1.0", "0.2.0"]
+                .iter()
+                .any(|it| archive.iter().any(|at| at == *it))
+        {
+            let active = cluster.active().0;
+            cluster.retry_atmctl(&active, &["config", "rollback"]);
+            let shown: GetConfigResponse = cluster.atmctl_json(&active, &["config", "show"]);
+            let config = read_configuration("shown", &shown.source).unwrap();
+            assert_eq!(config.server_pools[0].fall, 1);
+        }
     }
 }
 

@@ -19,7 +19,8 @@ fn an_address_follows_a_local_proxy() {
     assert_eq!(
         code(&result),
         "AtmPool front|AddAtm 10.2.0.1|AddAtm 10.2.0.2|AddAtm 10.2.0.3|TieBreaker gateway|\
-         Preempt|HeartBeatDelay 1s|Track process haproxy interval=2s on-fail=drop|EndAtmPool|\
+         Preempt|HeartBeatDelay 1s|MaxLostHeartbeats 3|\
+         Track process haproxy interval=2s on-fail=drop|EndAtmPool|\
          VirtualHost 10.2.0.80/24|EndVirtualHost"
     );
     expect(
@@ -153,7 +154,7 @@ fn a_database_that_lists_only_itself_is_served_by_either_host() {
         let result = keepalived("database", files);
         assert_eq!(
             code(&result),
-            "AtmPool db|AddAtm 10.2.0.1|AddAtm 10.2.0.2|HeartBeatDelay 1s|\
+            "AtmPool db|AddAtm 10.2.0.1|AddAtm 10.2.0.2|HeartBeatDelay 1s|MaxLostHeartbeats 3|\
              Track port tcp:3306 interval=2s timeout=5s|EndAtmPool|\
              VirtualHost 10.2.0.80/24|EndVirtualHost"
         );
@@ -265,7 +266,8 @@ fn each_address_follows_its_own_check() {
     let result = keepalived("holders", &[file]);
     assert_eq!(
         code(&result),
-        "AtmPool api|AddAtm <address>|AddAtm <address>|Preempt|HeartBeatDelay 1s|EndAtmPool|\
+        "AtmPool api|AddAtm <address>|AddAtm <address>|Preempt|HeartBeatDelay 1s|\
+         MaxLostHeartbeats 3|EndAtmPool|\
          VirtualHost api|Address 10.20.0.5|\
          Track program /usr/local/sbin/ready args=\"api\" user=root interval=2s fall=1 \
          on-fail=drop|EndVirtualHost|\

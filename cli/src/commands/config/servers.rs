@@ -66,6 +66,7 @@ pub(in crate::commands) async fn remove_atm(global: &Global, name: &str) -> Resu
     let file = offline::check_text("the new version", &text.map_err(CliError::Refused)?);
     let request = v1::ApplyConfigRequest {
         expected_version: current.version,
+        from_version: current.version,
         comment: format!("{name} leaves"),
         ..Default::default()
     };

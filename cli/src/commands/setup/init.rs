@@ -23,6 +23,7 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
     host.require_new()?;
     let own = host.paths.cluster_config.clone();
     let file = arguments.config.as_ref().or(own.exists().then_some(&own));
+    let is_made_up = file.is_none();
     let source = match file.map(|path| offline::check(path)).transpose()? {
         Some(file) => {
             output::log_verbatim(&file.render(global.color.on_stderr()));
@@ -39,7 +40,7 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
     };
     let local = host.local_options(global);
     let found = async {
-        write_files(&mut host, arguments, &source)?;
+        write_files(&mut host, arguments, &source, is_made_up)?;
         match arguments.host.no_start {
             true => Ok(None),
             false => start(&local, &mut host, &source).await.map(Some),
@@ -75,9 +76,21 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
     output::print(&text)
 }
 
-fn write_files(host: &mut Host, arguments: &InitArgs, source: &str) -> Result<(), CliError> {
+fn write_files(
+    host: &mut Host,
+    arguments: &InitArgs,
+    source: &str,
+    is_made_up: bool,
+) -> Result<(), CliError> {
     host.write_settings(&arguments.host)?;
     host.write_configuration(source)?;
+    if is_made_up {
+        progress(format_args!(
+            "Found no configuration, and created {} with only this ATM and no VIP; `atmctl config \
+             edit` adds one",
+            host.paths.cluster_config.display()
+        ));
+    }
     progress(format_args!(
         "Checked the configuration: {}",
         daemon::check()?

@@ -272,9 +272,12 @@ impl<'a> Checker<'a> {
             };
             if let Some(circumstance) = circumstance {
                 let message = format!("`{option}` has no effect {circumstance}");
-                self.reader.findings.push(
-                    Finding::warning(Code::OptionWithoutEffect, value.span(), message).help(help),
-                );
+                let code = match (option, with) {
+                    ("sticky", With::PerPacket) => Code::PerPacketNotPossible,
+                    _ => Code::OptionWithoutEffect,
+                };
+                let finding = Finding::warning(code, value.span(), message);
+                self.reader.findings.push(finding.help(help));
             }
         }
         let name = name.text.to_owned();

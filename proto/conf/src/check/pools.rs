@@ -5,11 +5,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::super::bounds::{
-    ATM_POOL_NAME_DEFAULT, ATMS_MAX, CHECK_FREQUENCY_CLASSIC, CHECK_FREQUENCY_MIN, CHECK_MAX,
-    CHECK_TIMEOUT_CLASSIC, CHECK_TIMEOUT_MIN, CONNECTION_TIMEOUT_MAX, CONNECTION_TIMEOUT_MIN,
-    HEARTBEAT_DELAY_CLASSIC, HEARTBEAT_DELAY_MAX, HEARTBEAT_DELAY_MIN, MAX_LOST_HEARTBEATS_CLASSIC,
-    MAX_LOST_HEARTBEATS_MAX, MAX_LOST_HEARTBEATS_MIN, NUM_CONNECTIONS_MAX, NUM_SERVERS_MAX,
-    NUM_SERVICES_MAX, RISE_FALL_DEFAULT, SEND_ARP_DELAY_MAX, SEND_ARP_DELAY_MIN,
+    ATM_POOL_NAME_DEFAULT, ATMS_MAX, CHECK_FREQUENCY_DEFAULT, CHECK_FREQUENCY_MIN, CHECK_MAX,
+    CHECK_TIMEOUT_DEFAULT, CHECK_TIMEOUT_MIN, CONNECTION_TIMEOUT_MAX, CONNECTION_TIMEOUT_MIN,
+    HEARTBEAT_DELAY_MAX, HEARTBEAT_DELAY_MIN, MAX_LOST_HEARTBEATS_MAX, MAX_LOST_HEARTBEATS_MIN,
+    NUM_CONNECTIONS_MAX, NUM_SERVERS_MAX, NUM_SERVICES_MAX, SEND_ARP_DELAY_MAX, SEND_ARP_DELAY_MIN,
 };
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
@@ -77,18 +76,9 @@ impl<'a> Checker<'a> {
             Directive::CheckServerFrequency,
         ];
         let port = [Directive::CheckPortTimeout, Directive::CheckPortFrequency];
-        // The default intervals and timeouts are short and only work together. If a pool sets any
-        // of them, the others use the classic defaults.
-        if server
-            .iter()
-            .chain(&port)
-            .any(|time| singles.contains_key(time))
-        {
-            [pool.check_server_timeout, pool.check_server_frequency] =
-                self.check_times(singles, server);
-            [pool.check_port_timeout, pool.check_port_frequency] = self.check_times(singles, port);
-            pool.fall = RISE_FALL_DEFAULT;
-        }
+        [pool.check_server_timeout, pool.check_server_frequency] =
+            self.check_times(singles, server);
+        [pool.check_port_timeout, pool.check_port_frequency] = self.check_times(singles, port);
         pool.rise = self
             .reader
             .rise_or_fall("rise=", options)
@@ -106,7 +96,7 @@ impl<'a> Checker<'a> {
         singles: &Singles<'_, 'a>,
         directives: [Directive; 2],
     ) -> [Duration; 2] {
-        let mut values = [CHECK_TIMEOUT_CLASSIC, CHECK_FREQUENCY_CLASSIC];
+        let mut values = [CHECK_TIMEOUT_DEFAULT, CHECK_FREQUENCY_DEFAULT];
         let [timeout, frequency] = &mut values;
         let errors = self.reader.findings.errors();
         self.reader.duration(
@@ -121,8 +111,8 @@ impl<'a> Checker<'a> {
             CHECK_FREQUENCY_MIN..=CHECK_MAX,
             frequency,
         );
-        // The default timeout is below the default interval, so a conflict implies that at least
-        // one directive is present.
+        // The default timeout equals the default interval, so a conflict implies that at least one
+        // directive is present.
         let line = directives
             .iter()
             .find_map(|directive| singles.get(directive));
@@ -217,14 +207,6 @@ impl<'a> Checker<'a> {
         }
         let singles = self.reader.singles(&block.statements);
         let mut pool = AtmPool::named(name.map_or(ATM_POOL_NAME_DEFAULT, |word| word.text));
-        // The two fast defaults only work together, so setting either value selects the classic
-        // default for the other. Otherwise `HeartBeatDelay 1` alone would mean a detection time of
-        // 5 s.
-        let times = [Directive::HeartBeatDelay, Directive::MaxLostHeartbeats];
-        if times.iter().any(|time| singles.contains_key(time)) {
-            pool.heartbeat_delay = HEARTBEAT_DELAY_CLASSIC;
-            pool.max_lost_heartbeats = MAX_LOST_HEARTBEATS_CLASSIC;
-        }
         let arp = SEND_ARP_DELAY_MIN..=SEND_ARP_DELAY_MAX;
         let heartbeat = HEARTBEAT_DELAY_MIN..=HEARTBEAT_DELAY_MAX;
         let lost = MAX_LOST_HEARTBEATS_MIN..=MAX_LOST_HEARTBEATS_MAX;

@@ -164,7 +164,7 @@ fn three_atms_with_addresses_need_no_names() {
 }
 
 #[test]
-fn only_a_block_that_sets_no_time_gets_the_quick_defaults() {
+fn one_setting_changes_one_value() {
     let parse = |pool: &str, atms: &str| {
         let text = format!(
             "ServerPool p {pool}\nEndServerPool\nAtmPool a\nAddAtm 10.0.0.1\n{atms}\nEndAtmPool\n"
@@ -177,8 +177,8 @@ fn only_a_block_that_sets_no_time_gets_the_quick_defaults() {
     for (lines, seconds, fall) in [
         ("", [2, 2, 2, 2], 2),
         ("fall=1", [2, 2, 2, 2], 1),
-        ("\nCheckPortFrequency 20", [30, 10, 20, 10], 1),
-        ("fall=2\nCheckServerTimeout 3", [30, 3, 30, 10], 2),
+        ("\nCheckPortFrequency 20", [2, 2, 20, 2], 2),
+        ("fall=1\nCheckServerTimeout 3", [2, 3, 2, 2], 1),
     ] {
         let pool = parse(lines, "").server_pools.remove(0);
         let times = [
@@ -192,8 +192,8 @@ fn only_a_block_that_sets_no_time_gets_the_quick_defaults() {
     }
     for (line, expected) in [
         ("", (200, 5)),
-        ("HeartBeatDelay 50ms", (50, 3)),
-        ("MaxLostHeartbeats 4", (1_000, 4)),
+        ("HeartBeatDelay 50ms", (50, 5)),
+        ("MaxLostHeartbeats 4", (200, 4)),
     ] {
         let pool = parse("", line).atm_pool;
         let found = (pool.heartbeat_delay.as_millis(), pool.max_lost_heartbeats);

@@ -2,9 +2,11 @@
 
 pub(crate) mod allow;
 pub mod catalog;
+pub mod effects;
 pub mod entries;
 pub(crate) mod names;
 pub(crate) mod numbering;
 pub(crate) mod offers;
+pub mod origin;
 pub mod parts;
 pub(crate) mod version;

@@ -7,6 +7,7 @@ use conf::Config;
 
 use crate::command::{Refusal, Response};
 use crate::config::entries::ConfirmedCommit;
+use crate::config::origin::REVERT;
 use crate::health::EventKind;
 use crate::ids::ConfigNumber;
 use crate::state::{ConfigVersion, State};
@@ -64,7 +65,7 @@ impl State {
             (Response::Noted(true), EventKind::ConfigConfirmed, text)
         } else {
             let (mut version, config) = commit.before;
-            version.by = format!("the revert to version {}", commit.reverts_to);
+            version.by = format!("{REVERT}{}", commit.reverts_to);
             version.at_ms = at_ms;
             let applied = self.apply_config(version, config, None)?;
             let text = format!("nobody confirmed version {current} in time");

@@ -175,11 +175,9 @@ fn a_join_that_must_fail_changes_nothing() {
 
     // A second cluster simulates a man in the middle. It runs without systemd.
     hosts.run("atm4", "rm /usr/local/sbin/systemctl");
-    assert!(
-        hosts
-            .wait("atm4", "atmctl init")
-            .contains("without systemd")
-    );
+    let output = hosts.wait("atm4", "atmctl init 2>&1");
+    assert!(output.contains("without systemd"), "{output}");
+    assert!(output.contains("with only this ATM and no VIP"), "{output}");
     hosts.refuses("atm2", &join(32, &atm), "the token was not sent");
 
     // Make this host unreachable from the cluster. `join` can detect that only after it has started

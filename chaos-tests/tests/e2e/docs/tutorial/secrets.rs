@@ -23,6 +23,7 @@ AtmPool
   AddAtm 10.1.0.1
   AddAtm 10.1.0.2
   HeartBeatDelay 1
+  MaxLostHeartbeats 3
   Track url http://127.0.0.1:9410/SECRET-url?SECRET-token
   Track url http://127.0.0.1:9410/SECRET-second weight=1
 EndAtmPool

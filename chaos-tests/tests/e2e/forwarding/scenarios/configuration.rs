@@ -84,7 +84,7 @@ pub(crate) fn configuration(scenario: &Scenario) -> String {
         }
         text.push('\n');
     }
-    text += "EndServers\nServerPool pool\n";
+    text += "EndServers\nServerPool pool fall=1\n";
     for n in 1..=scenario.servers.len() {
         let _ = write!(text, " AddServer serv{n}");
         for (name, _) in &services {
@@ -93,6 +93,7 @@ pub(crate) fn configuration(scenario: &Scenario) -> String {
         text.push('\n');
     }
     // Infrequent health checks keep the servers in rotation on a busy machine.
+    text += " CheckServerFrequency 30\n CheckServerTimeout 10\n CheckPortTimeout 10\n";
     text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     let peers = match family {
         Family::V4 | Family::V6 => Family::V4,

@@ -25,10 +25,12 @@ EndServices
 Servers
   Server serv1 10.1.0.1 tunnel
 EndServers
-ServerPool Mail
+ServerPool Mail fall=1
   AddServer serv1 smtp/1
   CheckPortFrequency 1
   CheckPortTimeout 10
+  CheckServerFrequency 30
+  CheckServerTimeout 10
 EndServerPool
 AtmPool ATMs
   AddAtm 10.1.0.1

@@ -247,6 +247,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         (&viewer, &["switchover"], 1),
         (&viewer, &["client", "block", "192.0.2.1"], 1),
         (&viewer, &apply, 1),
+        (&viewer, &[&apply[..], &["--dry-run"]].concat(), 0),
         (&operator, &apply, 1),
         (&server, &["status"], 1),
         (&foreign_authority, &["status"], 69),

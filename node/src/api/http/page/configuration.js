@@ -17,9 +17,9 @@ const editor = $("#source");
 const isEdited = () => state.config !== null && editor.value !== state.config.source;
 const isOutdated = () => state.status?.config_version > state.config.version;
 
-/** Makes `config` the version to compare with, and puts `text` into the editor. */
-function startEditing(config, text = config.source) {
-  state.config = { ...config, source: config.source.replaceAll("\r\n", "\n") };
+/** Makes `config` the version to compare with, and edits `text`, taken from version `from`. */
+function startEditing(config, text = config.source, from = config.version) {
+  state.config = { ...config, from, source: config.source.replaceAll("\r\n", "\n") };
   editor.value = text;
   scheduleCheck();
 }
@@ -32,9 +32,13 @@ function scheduleCheck() {
   redraw();
 }
 
+/** Describes the edit. It may undo any change, because the page shows all differences. */
+const newVersion = () => ({ source: editor.value, from_version: state.config.from, force: true });
+
 async function checkSource() {
   const source = editor.value;
-  const check = await call("ApplyConfig", { source, dry_run: true }).catch((error) => ({ error }));
+  const check = await call("ApplyConfig", { ...newVersion(), dry_run: true })
+    .catch((error) => ({ error }));
   if (source !== editor.value) return;
   state.check = check;
   if (check.error?.isTemporary) checkTimer = setTimeout(checkSource, POLL_MS);
@@ -72,7 +76,7 @@ function findings() {
     line > 0 && el("button", { onclick: () => moveCursor(line, column) }, `Line ${line}`),
     el(`p.${tone}`, text));
   if (!state.check) return draw("plain", "Checking…");
-  const { error, warnings, members } = state.check;
+  const { error, warnings, members, effects } = state.check;
   if (error?.violations.length === 0) return draw("bad", error.message);
   if (error) {
     return error.violations.map(({ field, description }) =>
@@ -82,6 +86,8 @@ function findings() {
     draw("good", "The configuration is valid."),
     warnings.map((w) => draw("warn", `Warning: ${w.message}\n${w.hint}`, w.line, w.column)),
     members.map((text) => draw("warn", text)),
+    effects.map(({ kind, text, connections }) => draw(kind.endsWith("-added") ? "plain" : "warn",
+      Number.isInteger(connections) ? `${text} (open connections: ${connections})` : text)),
   ];
 }
 
@@ -94,8 +100,8 @@ function moveCursor(line, column) {
   editor.scrollTop = line * lineHeight - editor.clientHeight / 2;
 }
 
-function replaceText({ source }) {
-  if (!isEdited() || confirm("Discard your changes?")) startEditing(state.config, source);
+function replaceText({ source, version }) {
+  if (!isEdited() || confirm("Discard your changes?")) startEditing(state.config, source, version);
 }
 
 function versionsCard() {
@@ -110,7 +116,7 @@ function versionsCard() {
 }
 
 function askApply() {
-  const request = { source: editor.value, expected_version: state.config.version };
+  const request = { ...newVersion(), expected_version: state.config.version };
   const seconds = el("input", { name: "seconds", type: "number", min: 1, max: 86400, value: 60 });
   const warning = note("A membership change cannot be reverted automatically.");
   const fields = state.check.members.length > 0 ? warning : [

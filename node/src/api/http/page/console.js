@@ -62,7 +62,8 @@ function unconfirmedBanner({ version, reverts_to, left_ms }) {
   const revert = async () => {
     const { source } = await call("GetConfig", { version: reverts_to });
     const comment = `back to version ${reverts_to}`;
-    await change("ApplyConfig", { source, comment, expected_version: version });
+    const request = { source, comment, from_version: reverts_to, force: true };
+    await change("ApplyConfig", { ...request, expected_version: version });
     showToast(`Reverted to version ${reverts_to}.`);
   };
   return el("div.banner.warn",

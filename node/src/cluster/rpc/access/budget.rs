@@ -31,6 +31,9 @@ pub(super) struct CallLimits {
     pub(super) message_max: usize,
 }
 
+/// The calls whose requests hold a whole configuration.
+const LARGE_REQUESTS: [&str; 3] = ["/ApplyConfig", "/PreviewConfig", "/ChangePart"];
+
 impl CallLimits {
     /// Returns the limits for a call that requires `role`. `None` stands for an unauthorized
     /// caller.
@@ -40,9 +43,7 @@ impl CallLimits {
             Some(Role::Peer) => (3 * MESSAGE_MAX, MESSAGE_MAX),
             // A server agent needs one call, and a joining ATM needs a few.
             Some(Role::Server) | None => (1 << 20, NODE_MESSAGE_MAX),
-            Some(_) if path.ends_with("/ApplyConfig") || path.ends_with("/ChangePart") => {
-                (16 << 20, 4 << 20)
-            }
+            Some(_) if LARGE_REQUESTS.iter().any(|it| path.ends_with(it)) => (16 << 20, 4 << 20),
             // An `AdmitHost` request may list up to 256 addresses.
             Some(_) if path.ends_with("/AdmitHost") => (16 << 20, 16 << 10),
             // Keep requests small, because error messages quote the invalid input.
@@ -55,11 +56,11 @@ impl CallLimits {
         }
     }
 
-    /// Raises the cost of expensive calls, so that one certificate can run 2 traces, 3 table
-    /// listings or 15 event listings at a time.
+    /// Raises the cost of expensive calls, so that one certificate can run 2 traces or previews,
+    /// 3 table listings or 15 event listings at a time.
     pub(super) fn with_surcharge(self, path: &str) -> Self {
         let more = match path.rsplit('/').next() {
-            Some("Trace") => 6 << 20,
+            Some("Trace" | "PreviewConfig") => 6 << 20,
             Some("ListConnections" | "ListStickyClients") => 4 << 20,
             Some("ListEvents" | "GetTraffic" | "GetReport" | "GetPart") => 1 << 20,
             _ => 0,

@@ -23,6 +23,7 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
             "ListEvents",
             "ListStickyClients",
             "OpenConsole",
+            "PreviewConfig",
             "Trace",
         ],
     ),

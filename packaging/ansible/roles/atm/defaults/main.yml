@@ -2,6 +2,8 @@
 
 # The template of clusterserver.conf, on the control node.
 atm_config: clusterserver.conf
+# Whether that file may undo changes that were made in the cluster, such as `atmctl server add`.
+atm_force: false
 # The .deb or .rpm file, on the control node. Leave it empty if you install the package yourself.
 atm_package: ""
 # The text of atmd.toml. It may differ from host to host.

@@ -24,6 +24,7 @@
       ansible.builtin.command:
         cmd: >-
           atmctl --output json config apply - --comment Ansible
+          {{ '--force' if atm_force | bool else '' }}
           {{ '--dry-run' if ansible_check_mode else '' }}
         stdin: "{{ _atm_source }}"
         stdin_add_newline: false

@@ -2,7 +2,9 @@
 # ATM that does not run yet gives another exit code.
 - name: Look for errors in the configuration
   ansible.builtin.command:
-    cmd: atmctl config {{ 'apply --dry-run' if _atm_members else 'check' }} -
+    cmd: >-
+      atmctl config {{ 'apply --dry-run' if _atm_members else 'check' }} -
+      {{ '--force' if _atm_members and atm_force | bool else '' }}
     stdin: "{{ _atm_source }}"
     stdin_add_newline: false
   delegate_to: "{{ _atm_checker }}"

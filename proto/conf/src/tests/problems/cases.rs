@@ -139,7 +139,7 @@ pub(crate) const CASES: &[Case] = cases! {
         => "tcp:143 imapAgent per-packet"
             [PerPacketNotPossible "per-packet", PerPacketNotPossible "imap"]
         => "udp:53 dnsAgent sticky per-packet replication=async"
-            [OptionWithoutEffect "sticky",
+            [PerPacketNotPossible "sticky",
              OptionWithoutEffect "async",
              PerPacketNotPossible "imap"];
 
@@ -221,8 +221,8 @@ pub(crate) const CASES: &[Case] = cases! {
     "  AddServer serv1"
         => "  CheckServerTimeout 31\n  AddServer serv1"
             [TimeoutExceedsFrequency "CheckServerTimeout 31"]
-        => "  CheckPortFrequency 9\n  AddServer serv1"
-            [TimeoutExceedsFrequency "CheckPortFrequency 9"];
+        => "  CheckPortFrequency 1\n  AddServer serv1"
+            [TimeoutExceedsFrequency "CheckPortFrequency 1"];
     "EndServices" => "  Service telnet tcp:23 none\nEndServices" [ServiceNotOffered "telnet"];
     "EndServers\n" => "  Server serv3 10.1.0.13 direct\nEndServers\n" [ServerNotInPool "serv3"];
     "AtmPool ATMs\n"

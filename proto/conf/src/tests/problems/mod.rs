@@ -195,6 +195,23 @@ fn an_empty_file_is_told_what_it_needs() {
     }
 }
 
+#[test]
+fn a_broken_service_is_an_error_only_in_a_new_version() {
+    for (service, is_broken) in [
+        ("udp:143 imapAgent", true),
+        ("tcp:80 http tls=starttls", true),
+        ("udp:53 dnsAgent sticky per-packet", true),
+        ("udp:53 dnsAgent per-packet timeout=60", false),
+    ] {
+        let source = BASE.replace("tcp:143 imapAgent", service);
+        let stored = check("stored", &source.replace("12 nat", "12 tunnel"));
+        assert!(stored.config.is_some() && !stored.diagnostics.is_empty());
+        let new = stored.for_new_version();
+        assert_eq!(new.config.is_none(), is_broken, "{service}");
+        config_iff_no_error(&new);
+    }
+}
+
 /// TurboLinux files may override a built-in check in this way, and must stay valid.
 #[test]
 fn a_user_check_overrides_a_built_in_check() {
