@@ -251,7 +251,9 @@ impl Engine {
                 }
                 arrived.frames = self.fill();
             }
+            let begun = self.clock.now();
             let ended = self.batch(&arrived, &mut responses).err();
+            self.stats.longest_pause.record(begun, self.clock.now());
             if let Some(ended) = ended.or(responses.shutdown.then_some(EngineExit::Shutdown)) {
                 self.ifaces().for_each(|iface| self.offload.stop(iface));
                 return ended;

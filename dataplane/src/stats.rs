@@ -8,6 +8,8 @@ use model::Instant;
 use model::ids::Epoch;
 use parking_lot::Mutex;
 
+use crate::LongestPause;
+
 /// The counters and timestamps of one engine. Only the engine writes them.
 #[derive(Debug, Default)]
 pub struct Stats {
@@ -23,6 +25,8 @@ pub struct Stats {
     /// The interfaces whose ports keep stalling. The engine takes this lock like `silences`.
     deaf: Mutex<BTreeSet<IfaceId>>,
     counts: [AtomicU64; Count::ALL.len()],
+    /// The longest batch. Frames that arrive during a batch wait for its end.
+    pub longest_pause: LongestPause,
 }
 
 /// A counter for sent frames, send errors or port events.

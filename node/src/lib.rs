@@ -28,9 +28,9 @@ pub use app::{
 };
 pub use host::workers::runtime;
 pub use host::{
-    BgpStream, Caller, Change, ConnectOptions, ConnectionInfo, EthernetLink, FirewallReport, Host,
-    HostFirewall, HostFloating, IfaceView, Keyring, Linux, Listener, LogContents, LogDisk, Pings,
-    Routes, RpcConnection, Run, StaticNetwork, TcpSocket, View,
+    BgpStream, Caller, Change, CheckThread, ConnectOptions, ConnectionInfo, EthernetLink,
+    FirewallReport, Host, HostFirewall, HostFloating, IfaceView, Keyring, Linux, Listener,
+    LogContents, LogDisk, Pings, Routes, RpcConnection, Run, StaticNetwork, TcpSocket, View,
 };
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, FirewallMode, Settings, SettingsError};

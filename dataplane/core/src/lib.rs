@@ -65,6 +65,7 @@ pub use pipeline::FlowLabels;
 pub use pipeline::server_sockets::ServerSockets;
 pub use scheduler::hashing_table::HashingTable;
 pub use sink::Sink;
+pub use table::hash_tables::HashTables;
 pub use table::{
     AwaitingFirewall, ForwardingTable, Interface, Limits, NextHop, RealServer, Roles,
     VirtualService,

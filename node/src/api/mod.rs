@@ -123,11 +123,20 @@ impl Api {
     /// revert unconfirmed commits, sync revocations, and finish the steps of a CA rotation.
     pub(crate) fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         let node = || Arc::clone(&self.node);
-        tasks.spawn(limits::watch_limits(node(), self.limits.clone()));
-        tasks.spawn(traffic::record(node(), Arc::clone(&self.forwarders)));
-        tasks.spawn(Arc::clone(&self.waits).watch(node()));
-        tasks.spawn(status_events::record_checks(node()));
-        tasks.spawn(status_events::record_level(Arc::clone(self)));
+        tasks.spawn(
+            self.node
+                .scaled(limits::watch_limits(node(), self.limits.clone())),
+        );
+        tasks.spawn(
+            self.node
+                .scaled(traffic::record(node(), Arc::clone(&self.forwarders))),
+        );
+        tasks.spawn(self.node.scaled(Arc::clone(&self.waits).watch(node())));
+        tasks.spawn(self.node.scaled(status_events::record_checks(node())));
+        tasks.spawn(
+            self.node
+                .scaled(status_events::record_level(Arc::clone(self))),
+        );
         tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
         tasks.spawn(keys::keep_revocations(node()));
         tasks.spawn(rotation::finish_steps(node(), Arc::clone(&self.servers)));

@@ -15,6 +15,7 @@ use proto::admin::v1::admin_service_server::AdminServiceServer;
 use proto::join::v1::join_service_server::JoinServiceServer;
 use proto::peer::v1::peer_service_server::PeerServiceServer;
 use proto::server::v1::plan_service_server::PlanServiceServer;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -111,21 +112,30 @@ pub(super) async fn run_atm(
     let rank = foreign_clusters::rank(&member.group(), placement == Placement::Unconfirmed);
     // Ignore errors, because another task reports a stopped engine.
     let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
+    let checks = atm.shared.host.start_check_thread();
+    let checks = checks.map_err(ExitReason::Runtime)?;
     let (node, pause) = atm.start_raft(&member, &founders).await?;
     atm.shared.view.set_node(&node);
     let data = Arc::new(Mutex::new(data));
     let mut notifier = JoinSet::new();
     let stop_notifier = stop.child_token();
-    let api = atm.spawn_subsystems(&node, pause, events, commands.switchovers, &data);
+    let api = atm.spawn_subsystems(
+        &node,
+        pause,
+        events,
+        commands.switchovers,
+        &data,
+        checks.handle(),
+    );
     let (config, notified) = (atm.shared.file.config.clone(), Arc::clone(&api.notified));
-    notifier.spawn(notify(
+    notifier.spawn(node.scaled(notify(
         Arc::clone(&node),
         notified,
         api::event,
         config,
         commands.stop_phase.subscribe(),
         stop_notifier.clone(),
-    ));
+    )));
     atm.admin_service.start(api);
 
     let unknown = atm.unknown_atms();
@@ -149,6 +159,7 @@ pub(super) async fn run_atm(
     // The notifier is not aborted, because it still has to report `STOP`.
     stop_notifier.cancel();
     notifier.join_next().await;
+    checks.stop(&*node.host).await;
     outcome
 }
 
@@ -464,6 +475,7 @@ impl Startup {
         events: dataplane::SyncEvents,
         (switchovers, requests): Switchovers,
         data: &Arc<Mutex<DataDir>>,
+        check_thread: Handle,
     ) -> Arc<Api> {
         let (shared, tasks) = (&self.shared, &mut self.tasks);
         let node = || Arc::clone(this);
@@ -476,7 +488,7 @@ impl Startup {
         // have run.
         let tracker = Tracker::start(node(), &shared.file.config);
         evidence::sample_at_start(this, &shared.file);
-        tasks.spawn(tracker.run());
+        tasks.spawn(this.scaled(tracker.run()));
         self.peer_service.start(Consensus {
             me: this.id.0,
             node: Arc::downgrade(this),
@@ -496,7 +508,7 @@ impl Startup {
             Arc::clone(&this.clock),
         ));
         self.plan_service.start(Arc::clone(&servers));
-        tasks.spawn(Arc::clone(&servers).run());
+        tasks.spawn(this.scaled(Arc::clone(&servers).run()));
 
         let api = Arc::new(Api::new(
             node(),
@@ -521,14 +533,15 @@ impl Startup {
             this.timing,
             this.store.clone(),
         ));
-        tasks.spawn(health::run(
+        tasks.spawn(this.scaled(health::run(
             node(),
             dataplane(),
             servers,
             health.clone(),
             evidence.clone(),
             arrived,
-        ));
+            check_thread,
+        )));
         let driver = Driver {
             node: node(),
             dataplane: dataplane(),
@@ -539,23 +552,23 @@ impl Startup {
         };
         tasks.spawn(driver.run(requests));
         let firewall = shared.dataplane.firewall().coverage();
-        tasks.spawn(bgp::Speaker::new(node(), shared.settings.bgp, firewall).run());
-        tasks.spawn(floating::run(node(), dataplane()));
+        tasks.spawn(this.scaled(bgp::Speaker::new(node(), shared.settings.bgp, firewall).run()));
+        tasks.spawn(this.scaled(floating::run(node(), dataplane())));
         tasks.spawn(members::run(node()));
-        tasks.spawn(health::passive::run(node(), evidence.clone()));
+        tasks.spawn(this.scaled(health::passive::run(node(), evidence.clone())));
         // A witness owns no address, and probes none.
         if !this.is_portless {
             let ready = shared.dataplane.firewall().coverage().wait_for_table();
             tasks.spawn(node_lease::run(node(), ready));
-            tasks.spawn(claim::run(node()));
-            tasks.spawn(evidence::run(node(), dataplane(), evidence));
+            tasks.spawn(this.scaled(claim::run(node())));
+            tasks.spawn(this.scaled(evidence::run(node(), dataplane(), evidence)));
         }
-        tasks.spawn(migration::run(node(), dataplane()));
+        tasks.spawn(this.scaled(migration::run(node(), dataplane())));
         tasks.spawn(peer_table::run(node()));
-        tasks.spawn(self_check::run(node(), dataplane()));
+        tasks.spawn(this.scaled(self_check::run(node(), dataplane())));
         let counters = Arc::clone(&api.replicator);
         tasks.spawn(replicator::run(node(), events, counters));
-        tasks.spawn(run_housekeeping(node(), Arc::clone(data)));
+        tasks.spawn(this.scaled(run_housekeeping(node(), Arc::clone(data))));
         api
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod planned_stop;
 pub(crate) mod raft;
 pub(crate) mod replica;
 pub(crate) mod rpc;
+mod scaled;
 pub(crate) mod sync_latency;
 
 pub(crate) use node::{FloatingReached, Node, ProposeError, TieBreakerStatus};

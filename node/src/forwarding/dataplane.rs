@@ -4,6 +4,7 @@
 //! When either changes, the table is recompiled from the latest of both. One lock serializes this,
 //! so an older table never replaces a newer one. Another task reports an engine that has stopped.
 
+mod hash_tables;
 mod network;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,11 +26,12 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use self::hash_tables::Filler;
 pub(crate) use self::network::ServerRoute;
 use super::firewall::{Firewall, nat_servers, service_ports, snat_sources};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::replica::Applied;
-use crate::host::workers::block_in_place;
+use crate::host::workers::may_block;
 use crate::host::{Host, HostFirewall, HostFloating, NoFloating, Routes, View, witness};
 use crate::settings::FirewallMode;
 
@@ -42,6 +44,9 @@ pub(crate) struct Dataplane {
     /// Interface names, indexed by [`IfaceId`].
     interfaces: Vec<String>,
     inputs: Mutex<TableInputs>,
+    /// A copy of the view in `inputs`, for the health checks.
+    view: parking_lot::Mutex<Option<Arc<View>>>,
+    filler: Filler,
     floating: Box<dyn HostFloating>,
     firewall: Firewall,
     routes: parking_lot::Mutex<Option<Box<dyn Routes>>>,
@@ -129,6 +134,8 @@ impl Dataplane {
         Self {
             floating,
             firewall: Firewall::spawn(firewall),
+            filler: Filler::new(Arc::clone(&host)),
+            view: parking_lot::Mutex::default(),
             host,
             is_witness,
             handle,
@@ -346,6 +353,7 @@ impl Dataplane {
             let next_hop = next_hop.with_spares(view.routes.spare_routers());
             inputs.next_hop = next_hop.with_on_link(view.routes.on_link());
         }
+        *self.view.lock() = Some(Arc::new(view.clone()));
         (inputs.view, inputs.is_view_new) = (Some(view), true);
         if self.install(&mut inputs).await.is_some() {
             info!("the kernel's routes or addresses changed; forwarding table compiled");
@@ -361,6 +369,10 @@ impl Dataplane {
     /// Compiles and installs the forwarding table. Returns `None` until the first state has
     /// arrived.
     async fn install(&self, inputs: &mut TableInputs) -> Option<Sizes> {
+        may_block(self.compile_and_send(inputs)).await
+    }
+
+    async fn compile_and_send(&self, inputs: &mut TableInputs) -> Option<Sizes> {
         let last = inputs.last.as_ref()?;
         let view = inputs.view.as_ref();
         let next_hop = inputs.next_hop.clone();
@@ -370,11 +382,13 @@ impl Dataplane {
         let next_hop = next_hop.with_routers(routers.filter(|hop| !own.contains(&hop.address)));
         let (next, lease) = (next_hop.clone(), self.own_lease(&last.state));
         let is_ours = |address| self.is_ours(&own, address);
-        let mut table = block_in_place(|| {
-            ForwardingTable::compile(&last.state, last.index, lease, next, is_ours)
-        });
+        let mut table = ForwardingTable::compile(&last.state, last.index, lease, next, is_ours);
         if let Some(failing) = &inputs.bypass {
             table.bypass_log(&last.state, failing);
+        }
+        // A barrier needs the lock on `inputs`, so it cannot overtake this table (P3).
+        if !self.is_witness {
+            self.filler.prepare(&mut table).await;
         }
         let named = self.named_ifaces(&last.state, &mut inputs.unknown_interfaces);
         table.vip_ifaces.extend(named);
@@ -538,6 +552,7 @@ fn find_without_ipv4(table: &ForwardingTable, ifaces: &[Interface]) -> Option<(I
 impl Applied for Dataplane {
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            self.filler.note_records(&changes);
             let _gone = self.handle.commit(changes).await;
         })
     }

@@ -1,9 +1,9 @@
 //! Health checking. Every ATM checks every server and service, and reports to the active ATM, which
 //! decides by majority (see `model::health`).
 //!
-//! One task coordinates, and each check target and running script has a task of its own. The active
-//! ATM proposes every majority result that differs from the replicated state. Verdicts are
-//! replicated, as are the script runs that they trigger.
+//! One task coordinates, and each check target and running script has a task of its own. The checks
+//! also have their own thread. The active ATM proposes every majority result that differs from the
+//! replicated state. Verdicts are replicated, as are the script runs that they trigger.
 
 mod check;
 mod connections;
@@ -47,6 +47,7 @@ use proto::peer::v1;
 use reports::{PeerReport, from_wire};
 use scripts::{ActivePeriod, Scripts, Statuses};
 use throttle::Throttle;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tracing::{debug, info};
 
@@ -200,11 +201,12 @@ pub(crate) async fn run(
     view: HealthView,
     evidence: Evidence,
     mut arrived: mpsc::Receiver<v1::ReportHealthRequest>,
+    check_thread: Handle,
 ) {
     let (mut state_watches, mut serving) = (node.state_machine.watch(), node.serving.subscribe());
     let now = tokio::time::Instant::now();
     let mut task = HealthTask {
-        prober: Prober::new(&node, Arc::clone(&dataplane)),
+        prober: Prober::new(&node, Arc::clone(&dataplane), check_thread),
         scripts: Scripts::default(),
         fresh_for: BTreeMap::new(),
         is_cut_off: false,
@@ -248,6 +250,7 @@ pub(crate) async fn run(
         if (task.generation != Some(generation) || has_moved) && !is_stale {
             task.follow_config();
         }
+        task.note_results();
         task.act();
         task.follow_stall(&dataplane).await;
         tokio::select! {
@@ -262,12 +265,7 @@ pub(crate) async fn run(
             _ = compare.tick(), if task.differs => {
                 task.differs = local_failures::compare(&node, &task.prober, &task.fresh_for);
             }
-            result = task.prober.next() => {
-                task.view.note_check(&result);
-                if task.prober.note(result) {
-                    task.report.request();
-                }
-            }
+            () = task.prober.news() => {}
             Some(mut arrived) = arrived.recv() => if arrived.is_doubt {
                 task.receive_doubts(from_wire(arrived));
             } else {
@@ -330,6 +328,15 @@ impl HealthTask {
             .collect();
         self.report.request();
         self.judgement.request();
+    }
+
+    fn note_results(&mut self) {
+        for result in self.prober.take_results() {
+            self.view.note_check(&result);
+            if self.prober.note(result) {
+                self.report.request();
+            }
+        }
     }
 
     /// Does all work that is due: reporting, judging, scripts and proposals.

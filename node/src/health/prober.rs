@@ -10,14 +10,15 @@ use model::health::judge::{BACKUP_SLOWDOWN, CheckReport, DownReason, Streak};
 use model::health::role_votes::RoleReport;
 use model::health::{Check, CheckSpec, CheckTarget, HOST, Role};
 use model::ids::ServerId;
-use tokio::sync::{mpsc, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
 use crate::cluster::Node;
-use crate::forwarding::dataplane::{Dataplane, ServerRoute};
+use crate::forwarding::dataplane::Dataplane;
 
 /// The capacity of the result queue. Checks wait while it is full.
 const RESULTS_MAX: usize = 256;
@@ -33,6 +34,7 @@ const PENDING_SPACING: Duration = Duration::from_millis(2);
 pub(super) struct CheckResult {
     pub(super) target: CheckTarget,
     pub(super) took: Duration,
+    ended: tokio::time::Instant,
     /// The check specification that produced this result. The result is discarded if the target's
     /// specification has since changed.
     spec: CheckSpec,
@@ -40,6 +42,25 @@ pub(super) struct CheckResult {
     passed_at_vip: bool,
     /// The time since the first of the checks that have failed in a row began.
     failing_for: Duration,
+}
+
+/// The checks' end of the result queue.
+#[derive(Clone)]
+struct ResultSender {
+    queue: mpsc::Sender<CheckResult>,
+    news: Arc<Notify>,
+}
+
+impl ResultSender {
+    /// Returns false if the prober is gone. A result that only repeats the last one waits for the
+    /// next report, so that a healthy server wakes no thread but that of the checks.
+    async fn send(&self, result: CheckResult, is_repeat: bool) -> bool {
+        let is_sent = self.queue.send(result).await.is_ok();
+        if !is_repeat || self.queue.capacity() <= RESULTS_MAX / 2 {
+            self.news.notify_one();
+        }
+        is_sent
+    }
 }
 
 /// The rate at which the services that pass their checks are checked.
@@ -57,13 +78,14 @@ pub(super) struct Prober {
     dataplane: Arc<Dataplane>,
     /// This ATM's node ID, which seeds the check schedule so that the ATMs' checks are staggered.
     me: u64,
+    thread: Handle,
     tasks: JoinSet<()>,
     pace: watch::Sender<Pace>,
     running: BTreeMap<CheckTarget, (CheckSpec, AbortHandle)>,
     found: BTreeMap<CheckTarget, LastCheck>,
     /// The targets that this ATM cannot check, with the reason.
     unable: BTreeMap<CheckTarget, Reason>,
-    sender: mpsc::Sender<CheckResult>,
+    sender: ResultSender,
     results: mpsc::Receiver<CheckResult>,
     clock: Arc<dyn Clock>,
 }
@@ -88,8 +110,8 @@ impl LastCheck {
 }
 
 impl Prober {
-    pub(super) fn new(node: &Node, dataplane: Arc<Dataplane>) -> Self {
-        let (sender, results) = mpsc::channel(RESULTS_MAX);
+    pub(super) fn new(node: &Node, dataplane: Arc<Dataplane>, thread: Handle) -> Self {
+        let ((queue, results), news) = (mpsc::channel(RESULTS_MAX), Arc::default());
         let (own, pings) = (dataplane.sends_from(), node.host.pings());
         let opener = Arc::clone(&dataplane);
         let open_path = Arc::new(move || opener.probe_path());
@@ -97,12 +119,13 @@ impl Prober {
             checks: Checks::new(own, open_path, node.programs.clone(), Pinger::new(pings)),
             dataplane,
             me: node.id.0,
+            thread,
             tasks: JoinSet::new(),
             pace: watch::Sender::default(),
             running: BTreeMap::new(),
             found: BTreeMap::new(),
             unable: BTreeMap::new(),
-            sender,
+            sender: ResultSender { queue, news },
             results,
             clock: Arc::clone(&node.clock),
         }
@@ -141,7 +164,7 @@ impl Prober {
                 false => spec.frequency,
             };
             let first = phase(spread, &(self.me, target));
-            let task = self.tasks.spawn(check_forever(
+            let check = check_forever(
                 self.checks.clone(),
                 Arc::clone(&self.dataplane),
                 target.clone(),
@@ -149,7 +172,8 @@ impl Prober {
                 first,
                 self.pace.subscribe(),
                 self.sender.clone(),
-            ));
+            );
+            let task = self.tasks.spawn_on(check, &self.thread);
             self.running.insert(target.clone(), (spec.clone(), task));
         }
         while self.tasks.try_join_next().is_some() {}
@@ -169,13 +193,15 @@ impl Prober {
             .map(|(target, _)| target)
     }
 
-    /// Waits for the next result.
-    pub(super) async fn next(&mut self) -> CheckResult {
-        match self.results.recv().await {
-            Some(result) => result,
-            // Unreachable, because `self` holds a sender.
-            None => std::future::pending().await,
-        }
+    /// Waits until [`take_results`](Self::take_results) should be called.
+    pub(super) fn news(&self) -> impl Future<Output = ()> {
+        self.sender.news.notified()
+    }
+
+    /// Takes the results that are queued, oldest first.
+    pub(super) fn take_results(&mut self) -> Vec<CheckResult> {
+        let queued = std::iter::from_fn(|| self.results.try_recv().ok());
+        queued.take(RESULTS_MAX).collect()
     }
 
     /// Records a check result. Returns true if there is news for a health report.
@@ -208,7 +234,8 @@ impl Prober {
         let found = self.found.entry(target).or_default();
         let before = (found.streak.up(), found.role, found.is_doubtful);
         found.is_doubtful = is_doubtful;
-        (found.at, found.passed_at_vip) = (self.clock.now(), passed_at_vip);
+        found.at = self.clock.now().saturating_sub(result.ended.elapsed());
+        found.passed_at_vip = passed_at_vip;
         found.streak.note(outcome.is_ok(), spec.rise, spec.fall);
         found.role = outcome.as_ref().ok().copied().flatten();
         found.reason = outcome.err();
@@ -316,7 +343,7 @@ async fn check_forever(
     spec: CheckSpec,
     first: Duration,
     mut pace: watch::Receiver<Pace>,
-    results: mpsc::Sender<CheckResult>,
+    results: ResultSender,
 ) {
     if let Some(vip) = spec.vip {
         dataplane.firewall().coverage().wait_for_probes(vip).await;
@@ -324,14 +351,14 @@ async fn check_forever(
     tokio::time::sleep(first).await;
     let mut schedule = Schedule::default();
     let mut history = History::default();
-    let (mut failing_since, mut passes) = (None, 0_u32);
+    let (mut failing_since, mut passes, mut last_pass) = (None, 0_u32, None);
     // No server logs a ping, and a change of the primary must be found at once.
     let may_rest = spec.check != Check::Ping && spec.standby_text().is_none();
     loop {
         let begun = tokio::time::Instant::now();
         let mut outcome = checks.check(&spec, &mut history).await;
         // The kernel routes the checks, and may know a route that the clients' packets cannot take.
-        if outcome.is_ok() && dataplane.route_to(spec.address).await == ServerRoute::Unreachable {
+        if outcome.is_ok() && dataplane.is_unreachable(spec.address) {
             outcome = Err(CheckError::Failed(Reason::NoRoute));
         }
         failing_since = failing_since.or(Some(begun)).filter(|_| outcome.is_err());
@@ -341,15 +368,18 @@ async fn check_forever(
             0
         };
         let next = begun + schedule.delay(outcome.is_ok(), spec.frequency, spec.fall);
+        let pass = outcome.as_ref().ok().map(|it| (*it, history.passed_at_vip));
+        let is_repeat = std::mem::replace(&mut last_pass, pass) == pass && passes > spec.rise;
         let result = CheckResult {
             target: target.clone(),
             took: begun.elapsed(),
+            ended: tokio::time::Instant::now(),
             spec: spec.clone(),
             outcome,
             passed_at_vip: history.passed_at_vip,
             failing_for: failing_since.map_or(Duration::ZERO, |it| it.elapsed()),
         };
-        if results.send(result).await.is_err() {
+        if !results.send(result, is_repeat).await {
             return;
         }
         match may_rest && passes >= spec.rise {

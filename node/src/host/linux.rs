@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Keyring;
+use super::check_thread::CheckThread;
 use super::firewall::KernelFirewall;
 use super::floating::KernelFloating;
 use super::journal::{Journal, SEGMENT_BYTES};
@@ -226,6 +227,10 @@ impl Host for Linux {
         let thread = thread::Builder::new().name(name.into());
         thread.spawn(move || runtime.block_on(work))?;
         Ok(())
+    }
+
+    fn start_check_thread(&self) -> io::Result<CheckThread> {
+        CheckThread::start()
     }
 
     fn routes(

@@ -5,6 +5,7 @@ pub(crate) mod arrivals;
 pub(crate) mod caller;
 pub(crate) mod capabilities;
 pub(crate) mod changes;
+mod check_thread;
 pub(crate) mod clean_up;
 pub(crate) mod client_watch;
 mod coalesce;
@@ -69,6 +70,7 @@ pub use connector::ConnectOptions;
 
 pub(crate) use api_thread::ApiThread;
 pub use caller::{Caller, ConnectionInfo};
+pub use check_thread::CheckThread;
 pub use connection::RpcConnection;
 pub use firewall::FirewallReport;
 pub use keyring::Keyring;
@@ -183,6 +185,11 @@ pub trait Host: Send + Sync {
     /// Runs `work` on a new thread, where it may block or compute without delaying any other task.
     /// Its timers, sockets and spawned tasks belong to the caller's runtime.
     fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()>;
+
+    /// Starts the thread for the health checks.
+    fn start_check_thread(&self) -> io::Result<CheckThread> {
+        Ok(CheckThread::NONE)
+    }
 
     /// Returns the size limits of the Raft log.
     fn log_limits(&self) -> LogLimits {

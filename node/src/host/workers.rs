@@ -2,19 +2,27 @@
 //!
 //! The runtime has one worker, because several would wake each other for every message. That worker
 //! also drives all timers and sockets, so a task may block only through this module or
-//! [`blocking`](super::blocking).
+//! [`blocking`](super::blocking). It runs Raft and the lease, so its work must be bounded
+//! (ADR-0061).
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
 use std::num::NonZeroUsize;
 use std::pin::pin;
 use std::thread::available_parallelism;
 
+use dataplane::{LongestPause, boottime};
+use model::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
 use super::realtime::RUNTIME;
 use crate::settings::Settings;
+
+/// The longest time for which a worker has been busy without a break. No timer or message has
+/// waited longer for it.
+pub(crate) static LONGEST_PAUSE: LongestPause = LongestPause::new();
 
 /// Builds the tokio runtime, with named threads so that `realtime` can find them.
 ///
@@ -33,7 +41,26 @@ pub fn runtime(settings: &Settings) -> io::Result<Runtime> {
         .worker_threads(workers)
         .enable_all()
         .thread_name(RUNTIME)
+        .on_thread_unpark(move || _ = replace_wakeup(workers, Some(boottime())))
+        .on_thread_park(move || {
+            if let Some(woken) = replace_wakeup(workers, None) {
+                LONGEST_PAUSE.record(woken, boottime());
+            }
+        })
         .build()
+}
+
+/// Replaces the time at which the calling worker woke up. A sole worker changes its thread in
+/// [`block_in_place`], and one of several never does.
+fn replace_wakeup(workers: usize, time: Option<Instant>) -> Option<Instant> {
+    static OF_SOLE_WORKER: Mutex<Option<Instant>> = Mutex::new(None);
+    thread_local! {
+        static OF_THREAD: Cell<Option<Instant>> = const { Cell::new(None) };
+    }
+    match workers {
+        1 => std::mem::replace(&mut *OF_SOLE_WORKER.lock(), time),
+        _ => OF_THREAD.replace(time),
+    }
 }
 
 /// Runs `work`, which may block or compute for long. If this thread is the only worker, another one
@@ -50,9 +77,21 @@ pub(crate) fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Runs each poll of `work` through [`block_in_place`].
-pub(crate) async fn may_block<T>(work: impl Future<Output = T>) -> T {
+pub(crate) fn may_block<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
+    may_block_if(|| true, work)
+}
+
+/// Like [`may_block`], but only for the polls for which `is_long` returns true.
+pub(crate) async fn may_block_if<T>(
+    is_long: impl Fn() -> bool,
+    work: impl Future<Output = T>,
+) -> T {
     let mut work = pin!(work);
-    poll_fn(|context| block_in_place(|| work.as_mut().poll(context))).await
+    poll_fn(move |context| match is_long() {
+        true => block_in_place(|| work.as_mut().poll(context)),
+        false => work.as_mut().poll(context),
+    })
+    .await
 }
 
 /// Locks a mutex that another thread may hold during long work.
@@ -93,6 +132,19 @@ mod tests {
             release.send(())
         });
         assert_eq!(runtime.block_on(holder).unwrap(), Ok(()));
+    }
+
+    #[test]
+    fn a_task_that_holds_up_a_worker_counts_as_a_pause() {
+        let (runtime, pause) = (start("realtime = 10"), Duration::from_millis(200));
+        let deadline = boottime() + PATIENCE;
+        // A worker that has never slept has no time of its last wakeup.
+        while LONGEST_PAUSE.get(boottime()) < pause {
+            assert!(boottime() < deadline, "no pause was recorded");
+            let task = runtime.spawn(async move { std::thread::sleep(pause) });
+            runtime.block_on(task).unwrap();
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 
     #[test]

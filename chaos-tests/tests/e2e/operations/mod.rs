@@ -25,6 +25,7 @@ mod restart;
 mod sandbox;
 mod scale;
 pub(crate) mod server_agents;
+mod threads;
 mod tie_breaker;
 mod tracking;
 mod traffic;

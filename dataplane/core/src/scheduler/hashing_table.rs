@@ -1,4 +1,5 @@
-//! Computes a connection's hashed server independently, for programs that verify the forwarder.
+//! A hash table outside the forwarder, for the thread that fills it and for programs that verify
+//! the forwarder.
 
 use std::net::IpAddr;
 
@@ -8,9 +9,9 @@ use model::state::State;
 
 use super::lookup::{Lookup, LookupTables};
 
-/// The Maglev table of one server set (ADR-0032). Building it takes milliseconds.
+/// The Maglev table of one server set (ADR-0032). Clones share their slots.
 #[derive(Clone, Debug)]
-pub struct HashingTable(Lookup);
+pub struct HashingTable(pub(crate) Lookup);
 
 impl HashingTable {
     /// Builds the table for `set`, taking the servers' addresses from `state`.
@@ -23,6 +24,11 @@ impl HashingTable {
             .map(|hashed_server| (hashed_server.server, hashed_server.weight))
             .collect();
         Self(tables.get(&share))
+    }
+
+    /// Fills the slots, which takes milliseconds. Otherwise the first lookup does.
+    pub fn fill(&self) {
+        self.0.fill();
     }
 
     /// Returns the server for a client's address and port, or `None` if the set is empty.

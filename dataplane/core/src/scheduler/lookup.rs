@@ -8,12 +8,13 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 
 use model::hashing::HashedServer;
 use model::ids::ServerId;
 use model::{PerList, SharedList};
 
+use super::slots::Slots;
 use super::{hash, hash_client};
 use crate::hashing::{ConfigMap, ConfigSet};
 
@@ -29,24 +30,44 @@ const SEED: u64 = 3;
 /// The seed, id and weight (1..=65535) of each server, sorted.
 type Share = [(u64, ServerId, u16)];
 
-/// The slots of a table, which are filled when they are first needed.
-type Places = LazyLock<Arc<[ServerId]>, Box<dyn FnOnce() -> Arc<[ServerId]> + Send>>;
-
-/// One lookup table of 128 KiB. Services with the same servers and weights share it.
+/// One lookup table of 8 to 128 KiB. Services with the same servers and weights share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
     share: Arc<Share>,
-    /// The server for each of the `PLACES` slots. Empty if there are no servers.
-    places: Arc<Places>,
+    /// The position in `share` of each slot's server, once the table is filled.
+    places: Arc<OnceLock<Slots>>,
 }
 
 impl Lookup {
     fn new(share: Arc<Share>) -> Self {
-        let servers = Arc::clone(&share);
         Self {
-            places: Arc::new(Places::new(Box::new(move || fill(&servers)))),
+            places: Arc::default(),
             share,
         }
+    }
+
+    pub(crate) fn is_filled(&self) -> bool {
+        self.share.is_empty() || self.places.get().is_some()
+    }
+
+    /// Returns the slots, and fills them if nobody has. It does not wait for another caller that is
+    /// doing the same, because that one may have a lower priority.
+    #[inline]
+    pub(super) fn fill(&self) -> &Slots {
+        self.places.get().unwrap_or_else(|| {
+            let slots = fill(&self.share);
+            self.places.get_or_init(|| slots)
+        })
+    }
+
+    fn server_at(&self, places: &Slots, slot: u32) -> Option<ServerId> {
+        Some(self.share.get(places.get(slot)?)?.1)
+    }
+
+    /// Returns the servers of these slots, or none if the table has no servers.
+    fn servers_of(&self, slots: impl Iterator<Item = u32>) -> impl Iterator<Item = ServerId> {
+        let places = self.fill();
+        slots.map_while(move |slot| self.server_at(places, slot))
     }
 
     /// Returns the server that the `maglev` scheduler picks for a client's address and port.
@@ -61,16 +82,18 @@ impl Lookup {
 
     /// Returns the server of each slot.
     pub(crate) fn slots(&self) -> impl Iterator<Item = ServerId> {
-        self.places.iter().copied()
+        self.servers_of(0..PLACES)
     }
 
     /// Returns the server for a hash, or `None` if no server has a non-zero weight.
     pub(super) fn pick(&self, hash: u64) -> Option<ServerId> {
-        self.places.get(hash::below(hash, PLACES) as usize).copied()
+        self.server_at(self.fill(), hash::below(hash, PLACES))
     }
 
     /// Scans from the hash's slot, and returns the first server other than `picked`, if any.
     pub(super) fn next(&self, hash: u64, picked: ServerId) -> Option<ServerId> {
+        // Without another server, the scan would go through all slots.
+        self.share.iter().find(|it| it.1 != picked)?;
         self.find(hash, |server| server != picked)
     }
 
@@ -80,16 +103,14 @@ impl Lookup {
         hash: u64,
         is_candidate: impl Fn(ServerId) -> bool,
     ) -> Option<ServerId> {
-        let (before, behind) = self
-            .places
-            .split_at_checked(hash::below(hash, PLACES) as usize)?;
-        let mut places = behind.iter().chain(before);
-        places.find(|server| is_candidate(**server)).copied()
+        let first = hash::below(hash, PLACES);
+        self.servers_of((first..PLACES).chain(0..first))
+            .find(|server| is_candidate(*server))
     }
 }
 
 /// A cache of lookup tables, by servers and weights. Tables are carried over from the previous
-/// forwarding table, because filling one stalls forwarding for milliseconds.
+/// forwarding table, because filling one takes milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct LookupTables {
     all: BTreeMap<Arc<Share>, Lookup>,
@@ -107,13 +128,13 @@ impl LookupTables {
         }
     }
 
-    /// Returns the lookup table for a server set. The table is filled on first use.
+    /// Returns the lookup table for a server set.
     pub(crate) fn for_hashed_servers(&mut self, set: &SharedList<HashedServer>) -> Lookup {
         if let Some(known) = self.by_set.get(set, || None) {
             return known.clone();
         }
         let share: Vec<_> = set.iter().map(|it| (it.server, it.weight)).collect();
-        let lookup = self.get_unfilled(&share);
+        let lookup = self.get(&share);
         self.by_set.get(set, || None).insert(lookup).clone()
     }
 
@@ -127,17 +148,9 @@ impl LookupTables {
         self.seeds = seeds.collect();
     }
 
-    /// Returns the lookup table for the servers in `share` with a non-zero weight, building it if
-    /// it is not cached.
-    pub(super) fn get(&mut self, share: &[(ServerId, u16)]) -> Lookup {
-        let lookup = self.get_unfilled(share);
-        LazyLock::force(&lookup.places);
-        lookup
-    }
-
-    /// Like [`get`](Self::get), but fills a new table lazily, because a quiet service never looks
-    /// up its hashed servers.
-    pub(crate) fn get_unfilled(&mut self, share: &[(ServerId, u16)]) -> Lookup {
+    /// Returns the lookup table for the servers in `share` with a non-zero weight. A new table is
+    /// not filled yet.
+    pub(crate) fn get(&mut self, share: &[(ServerId, u16)]) -> Lookup {
         let seed = |id: ServerId| self.seeds.get(&id).copied().unwrap_or(id.0.into());
         let weighted = share.iter().filter(|(_, weight)| *weight > 0);
         let mut share: Vec<_> = weighted
@@ -161,31 +174,36 @@ impl LookupTables {
 /// In the worst case each server probes every slot. On average there are `PLACES × ln PLACES`
 /// probes in total, or 730,000. A release build takes 1 ms for 3 servers, 2 ms for 10, 3 ms for
 /// 100, 4 ms for 1,000 and 6 ms for 10,000.
-fn fill(share: &Share) -> Arc<[ServerId]> {
-    let mut turns: BinaryHeap<Permutation> = share.iter().copied().map(Permutation::new).collect();
-    let mut places = vec![ServerId(0); PLACES as usize];
+#[cold]
+fn fill(share: &Share) -> Slots {
+    if share.is_empty() {
+        return Slots::default();
+    }
+    let servers = (0..=u16::MAX).zip(share.iter().copied());
+    let mut turns: BinaryHeap<Permutation> = servers.map(Permutation::new).collect();
+    let mut places = Slots::new(PLACES, share.len());
     // A bitmap of the taken slots is 8 KiB, so it stays in the L1 cache during the random probes.
-    let mut taken = vec![0_u64; places.len().div_ceil(64)];
+    let mut taken = vec![0_u64; PLACES.div_ceil(64) as usize];
     for _ in 0..PLACES {
         let Some(mut turn) = turns.peek_mut() else {
-            return Arc::new([]);
+            break;
         };
         while taken[turn.at as usize / 64] & 1 << (turn.at % 64) != 0 {
             turn.step();
         }
         taken[turn.at as usize / 64] |= 1 << (turn.at % 64);
-        places[turn.at as usize] = turn.server;
+        places.set(turn.at, turn.position);
         turn.places += 1;
     }
-    places.into()
+    places
 }
 
 /// The order in which a server tries the slots. `Ord` ranks permutations by priority, so that a
 /// max-heap yields the server that claims the next slot.
 #[derive(Debug)]
 struct Permutation {
-    seed: u64,
-    server: ServerId,
+    /// The server's position in the share, which also breaks ties.
+    position: u16,
     weight: u64,
     /// The number of slots that the server has claimed.
     places: u64,
@@ -196,10 +214,9 @@ struct Permutation {
 }
 
 impl Permutation {
-    fn new((seed, server, weight): (u64, ServerId, u16)) -> Self {
+    fn new((position, (seed, _, weight)): (u16, (u64, ServerId, u16))) -> Self {
         Self {
-            seed,
-            server,
+            position,
             weight: u64::from(weight),
             places: 0,
             at: hash::below(hash::word(OFFSET, seed), PLACES),
@@ -227,8 +244,7 @@ impl Permutation {
 impl Ord for Permutation {
     fn cmp(&self, other: &Self) -> Ordering {
         let (ours, theirs) = (self.weight * other.divisor(), other.weight * self.divisor());
-        let last = |turn: &Self| (turn.seed, turn.server);
-        ours.cmp(&theirs).then_with(|| last(other).cmp(&last(self)))
+        ours.cmp(&theirs).then(other.position.cmp(&self.position))
     }
 }
 
@@ -261,7 +277,7 @@ mod tests {
     }
 
     fn places(lookup: &Lookup, server: ServerId) -> u64 {
-        lookup.places.iter().filter(|&&at| at == server).count() as u64
+        lookup.slots().filter(|at| *at == server).count() as u64
     }
 
     /// Returns the fraction of slots that were reassigned although their server is in both tables,
@@ -272,9 +288,8 @@ mod tests {
             has(before) && has(after)
         };
         let moved = before
-            .places
-            .iter()
-            .zip(after.places.iter())
+            .slots()
+            .zip(after.slots())
             .filter(|(old, new)| old != new && in_both(old) && in_both(new))
             .count();
         moved * 10_000 / PLACES as usize
@@ -297,8 +312,8 @@ mod tests {
         let mut turned = share(&[5, 3, 0, 9]);
         turned.reverse();
         assert_eq!(
-            lookup(&turned).places.to_vec(),
-            lookup(&share(&[5, 3, 0, 9])).places.to_vec()
+            Vec::from_iter(lookup(&turned).slots()),
+            Vec::from_iter(lookup(&share(&[5, 3, 0, 9])).slots())
         );
     }
 
@@ -307,8 +322,7 @@ mod tests {
     fn stays_what_it_is() {
         let lookup = lookup(&share(&[5, 3, 1]));
         let digest = lookup
-            .places
-            .iter()
+            .slots()
             .fold(0, |digest, server| hash::word(digest, u64::from(server.0)));
         assert_eq!(digest, 16_704_283_471_927_964_433);
     }
@@ -326,11 +340,7 @@ mod tests {
             let share: Vec<_> = servers.into_iter().zip([5, 3, 5]).collect();
             let lookup = tables.get(&share);
             let at = |server| servers.iter().position(|known| *known == server);
-            lookup
-                .places
-                .iter()
-                .map(|server| at(*server))
-                .collect::<Vec<_>>()
+            lookup.slots().map(at).collect::<Vec<_>>()
         };
         assert_eq!(table([1, 2, 3]), table([9, 7, 8]));
     }
@@ -350,7 +360,7 @@ mod tests {
                 .map(|id| (ServerId(id), 1))
                 .collect::<Vec<_>>(),
         );
-        let mut seen: Vec<ServerId> = lookup.places.to_vec();
+        let mut seen: Vec<ServerId> = lookup.slots().collect();
         seen.sort_unstable();
         seen.dedup();
         assert_eq!(seen.len(), 65_536);

@@ -6,6 +6,7 @@
 pub(crate) mod hash;
 pub(crate) mod hashing_table;
 mod lookup;
+mod slots;
 mod slow_start;
 #[cfg(test)]
 mod tests;
@@ -52,7 +53,7 @@ impl Picker {
     /// server of weight 0 is never picked.
     ///
     /// If `previous` is of the same kind, its round-robin state carries over. `tables` caches
-    /// filled lookup tables.
+    /// the lookup tables.
     pub(crate) fn new(
         kind: Scheduler,
         share: &[(ServerId, u16)],

@@ -229,6 +229,7 @@ impl ForwardingTable {
             replicates_phases: state.level() >= Level::SECOND,
             longest_silence: None,
             awaiting_firewall: Default::default(),
+            hash_tables: Vec::new(),
             send_arp_delay: pool.send_arp_delay,
         }
     }

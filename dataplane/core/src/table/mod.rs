@@ -3,6 +3,7 @@
 
 mod client_servers;
 mod compile;
+pub(crate) mod hash_tables;
 pub(crate) mod hashing;
 mod lists;
 mod networks;
@@ -23,7 +24,7 @@ use model::hashing::Hashing;
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Prefix, SharedList};
 
-use crate::{Hop, IfaceId, MacAddr};
+use crate::{HashingTable, Hop, IfaceId, MacAddr};
 
 /// The addresses and the MTU of a network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,6 +143,8 @@ pub struct ForwardingTable {
     pub send_arp_delay: Duration,
     pub roles: Roles,
     pub awaiting_firewall: AwaitingFirewall,
+    /// See [`HashTables`](crate::HashTables). The forwarder itself fills a table that it lacks.
+    pub hash_tables: Vec<HashingTable>,
 }
 
 /// The VIPs and servers whose firewall rules are not installed yet (ADR-0044). Usually empty.

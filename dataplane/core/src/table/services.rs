@@ -191,17 +191,14 @@ impl ServiceTable {
         };
         let (mut behind_nat, tunnel_ends): (ConfigSet<AddressKey>, _) =
             (by(ForwardingMethod::Nat), by(ForwardingMethod::Tunnel));
-        let outbound = outbound_services(&table);
+        let outbound = outbound_services(&table, &servers_at);
         let nat_ports = nat_ports(&table, &servers_at);
-        for server in &table.servers {
-            if table.snat_servers.contains(&server.id) {
-                behind_nat.insert(server.address.into());
-                if server.method != ForwardingMethod::Nat {
-                    // This server's gateway is the ATM, so its replies from a VIP pass through
-                    // here.
-                    behind_nat.extend(table.services.iter().map(|it| AddressKey::from(it.vip)));
-                }
-            }
+        let servers = compile_servers(&table, ifaces);
+        let with_snat = || servers.iter().filter(|server| server.uses_snat);
+        behind_nat.extend(with_snat().map(|server| AddressKey::from(server.address)));
+        if with_snat().any(|server| server.method != ForwardingMethod::Nat) {
+            // That server's gateway is the ATM, so its replies from a VIP pass through here.
+            behind_nat.extend(table.services.iter().map(|it| AddressKey::from(it.vip)));
         }
         let vips = table
             .vips
@@ -211,7 +208,6 @@ impl ServiceTable {
         let elsewhere = elsewhere.map(|(vip, iface)| (AddressKey::from(vip), iface));
         let floating: ConfigSet<AddressKey> =
             table.floating.iter().map(|it| (*it).into()).collect();
-        let servers = compile_servers(&table, ifaces);
         let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
         Self {
             reply_sources: ReplySources::new(&table),
@@ -766,8 +762,9 @@ fn sorted<T: Ord>(all: impl Iterator<Item = T>) -> Vec<T> {
     all.sort_unstable();
     all
 }
+
 /// Carries over the schedulers' state and the lookup tables of `previous`.
-fn compile_services(
+pub(super) fn compile_services(
     table: &ForwardingTable,
     previous: &ServiceTable,
     now: Instant,
@@ -781,6 +778,9 @@ fn compile_services(
         LookupTables::from_pickers(previous.services.iter().map(|service| &service.picker));
     for service in &previous.services {
         service.hashing.keep_tables(&mut tables);
+    }
+    for attached in &table.hash_tables {
+        tables.keep(&attached.0);
     }
     tables.set_addresses(
         table
@@ -862,6 +862,7 @@ fn compile_services(
 
 fn compile_servers(table: &ForwardingTable, ifaces: &Ifaces) -> Vec<CompiledServer> {
     let position = |hop: Hop| ifaces.get(hop.iface).neighbours.position(hop.address);
+    let with_snat: ConfigSet<ServerId> = table.snat_servers.iter().copied().collect();
     Vec::from_iter(table.servers.iter().map(|server| CompiledServer {
         address: server.address,
         method: server.method,
@@ -871,18 +872,21 @@ fn compile_servers(table: &ForwardingTable, ifaces: &Ifaces) -> Vec<CompiledServ
         iface: server.next_hop.map_or(IfaceId::FIRST, |hop| hop.iface),
         neighbour: server.next_hop.and_then(position),
         here: server.here,
-        uses_snat: table.snat_servers.contains(&server.id),
+        uses_snat: with_snat.contains(&server.id),
     }))
 }
 
 /// Indexes the `Outbound` services by their servers' addresses.
 fn outbound_services(
     table: &ForwardingTable,
+    servers_at: &IdIndex,
 ) -> ConfigMap<ServiceKey, (ServerId, VirtualServiceId)> {
     let mut outbound = ConfigMap::default();
     for service in table.services.iter().filter(|service| service.outbound) {
         for id in &service.offering {
-            let server = table.servers.iter().find(|server| server.id == *id);
+            let server = servers_at
+                .position(id.0)
+                .and_then(|at| table.servers.get(at));
             let here = server.filter(|it| it.address.is_ipv4() == service.vip.is_ipv4());
             if let Some(RealServer { address, .. }) = here {
                 let end = ServiceKey::new(*address, service.protocol, 0);

@@ -14,6 +14,10 @@ use crate::text::quoted;
 /// The start of a status line, up to the minor version.
 const HTTP_1: &[u8] = b"HTTP/1.";
 
+/// The limit on the bytes between the chunks of a body. Each chunk takes time, however small it is.
+/// This is enough for a MiB in chunks of 64 bytes.
+const FRAMING_BYTES_MAX: usize = 128 * 1024;
+
 /// Checks that `path` is valid in a request line.
 pub(crate) fn checked_path(path: &str) -> Result<&str, BadOption> {
     if path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -98,7 +102,8 @@ async fn search_body(
         return search.read(connection, step, length).await;
     }
     // A chunk consists of a size line, the data and a line ending (RFC 9112 §7.1).
-    loop {
+    let mut framing = 0;
+    while framing < FRAMING_BYTES_MAX {
         let line = connection.line(step).await?;
         let length = chunk_size(&line).ok_or_else(|| step.answered(&line))?;
         if length == 0 {
@@ -107,8 +112,10 @@ async fn search_body(
         if search.read(connection, step, length).await? {
             return Ok(true);
         }
-        connection.line(step).await?;
+        framing += line.len() + connection.line(step).await?.len() + 2 * b"\r\n".len();
     }
+    let text = format!("in chunks with more than {FRAMING_BYTES_MAX} bytes between them");
+    Err(step.failed(Cause::Response(text)))
 }
 
 fn chunk_size(line: &[u8]) -> Option<usize> {

@@ -14,6 +14,7 @@ use proto::admin::v1;
 
 use super::Web;
 use crate::api::{Api, counters};
+use crate::host::workers;
 
 /// One line per metric, with its name and help text.
 const HELP: &str = include_str!("metrics.txt");
@@ -106,6 +107,11 @@ impl Scrape {
             let labels: Labels<'_> = &[("effect", kind.effect().name()), ("kind", kind.name())];
             let age = same.iter().map(|it| now.saturating_since(it.since)).max();
             self.add_time("atm_condition_seconds", labels, age.unwrap_or_default());
+        }
+        let engine = &api.node.engine.stats().longest_pause;
+        for (thread, pause) in [("raft", &workers::LONGEST_PAUSE), ("engine", engine)] {
+            let pause = pause.get(api.node.clock.now());
+            self.add_time("atm_thread_pause_max_seconds", &[("thread", thread)], pause);
         }
         self.add_time("atm_lease_remaining_seconds", &[], api.node.lease.left());
         let lapses = api.node.lease.read(|leases| leases.lapses());

@@ -44,7 +44,7 @@ use crate::cluster::raft::{
     Atm, LogId, LogStore, Membership, Snapshot, SnapshotMeta, StoredCommand, StoredMembership,
     TypeConfig, batch_epoch, voters,
 };
-use crate::host::workers::{lock_in_place, may_block};
+use crate::host::workers::{block_in_place, lock_in_place, may_block};
 use crate::host::{self, Host};
 
 /// The delay before a failed snapshot read or write is retried.
@@ -566,13 +566,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         })
         .await?;
         let _delivering = self.shared.delivering.lock().await;
-        {
+        let old = {
             let mut known = self.core();
             let fork = known.fork.take();
-            *known = Core { fork, ..core };
-        }
+            std::mem::replace(&mut *known, Core { fork, ..core })
+        };
+        // Freeing the old state takes time for each of its connections.
+        block_in_place(|| drop(old));
         if !self.is_forked() {
-            self.publish_state().await;
+            may_block(self.publish_state()).await;
         }
         Ok(())
     }

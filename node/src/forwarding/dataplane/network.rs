@@ -117,6 +117,15 @@ impl Dataplane {
         }
     }
 
+    /// Returns true if the kernel has no route to `server`. It does not take the lock on the
+    /// table's inputs, because a table would then wait for every check that is queued before it.
+    pub(crate) fn is_unreachable(&self, server: IpAddr) -> bool {
+        let view = self.view.lock().clone();
+        view.is_some_and(|it| {
+            it.routes.next_hop(server).is_none() && !self.is_ours(&it.own, server)
+        })
+    }
+
     /// Returns the router on the way `from` a VIP `to` a client, if the engine cannot resolve it.
     pub(crate) async fn silent_router(&self, from: IpAddr, to: IpAddr) -> Option<IpAddr> {
         // A backup asks nothing on a link whose MAC address it shares.

@@ -119,7 +119,16 @@ async fn http_searches_the_body() {
     let ok = |rest: &str| responding(&format!("HTTP/1.1 200 OK\r\n{rest}"));
     let chunked = |chunks: &str| ok(&format!("Transfer-Encoding: Chunked\r\n\r\n{chunks}"));
     let many = "a\r\n0123456789\r\n".repeat(10_000);
+    let endless = |chunk: &'static [u8]| [chunked(""), vec![Act::Flood(chunk)]].concat();
+    let padded = format!("400;{0}\r\n{1}{0}\r\n", "x".repeat(8000), "a".repeat(0x400));
     let cases = [
+        failing("tiny chunks", endless(b"1\r\na\r\n"), "between them").flooded(),
+        failing(
+            "padded chunks",
+            endless(padded.leak().as_bytes()),
+            "between them",
+        )
+        .flooded(),
         healthy("a length", ok("Content-Length: 8\r\n\r\nit is up")),
         healthy("no length", ok("\r\nit is up")),
         healthy("two chunks", chunked("3;a=b\r\nis \r\n2\r\nup")),
