@@ -24,7 +24,8 @@ pub enum Verdict {
     /// The connection's server is down, so the ATM sent the client a TCP reset (`on-down=reset`).
     Reset,
     /// A SYN reuses the ports of a connection that may still be alive, so the ATM replied with a
-    /// challenge ACK. The client's answer has this verdict, too (ADR-0016).
+    /// challenge ACK (ADR-0016). Or its client is at its limit, and is asked about its connections
+    /// (ADR-0062). An RST in answer has this verdict, too.
     Challenge,
     /// This ATM is a backup, and passed the frame to the active ATM.
     Relayed,
@@ -138,7 +139,7 @@ impl Verdict {
             }
             Self::Relayed => "this ATM is a backup, and passed it to the active ATM",
             Self::Probe => "part of an ATM's probe of the VIP, which has no connection entry",
-            Self::Challenge => "part of asking a client whether its earlier connection has ended",
+            Self::Challenge => "part of asking a client whether an earlier connection has ended",
             Self::Reset => "its server is down, and the client was told to reconnect",
             Self::TimeExceeded => "its TTL ran out here, and the sender was told",
             Self::Host => {

@@ -45,6 +45,8 @@ pub(crate) enum Decision {
     Hold(u32),
     /// Reply to a SYN with an ACK that has this number. `None` consumes the client's answer.
     Challenge(Option<u32>),
+    /// Drop a SYN, and ask its client which connections it still has.
+    VerifyCount,
     /// Forward a remote host's reply on this outbound connection.
     OutboundReply(u32),
 }

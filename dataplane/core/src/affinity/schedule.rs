@@ -6,7 +6,7 @@ use model::ids::ServerId;
 use model::planted::{self, Bug};
 
 use super::Decision;
-use crate::conntrack::{Connection, Connections, Flow, SegmentKind};
+use crate::conntrack::{Admission, Connection, Connections, Flow, SegmentKind};
 use crate::pipeline::track::Context;
 use crate::table::services::{CompiledService, ServiceTable};
 use crate::transport::Segment;
@@ -74,7 +74,8 @@ pub(super) fn reuses_server(
 }
 
 /// Challenges a SYN whose connection should be scheduled, unless the entry's connection is still
-/// alive (ADR-0016). Also takes the client's answer. Returns `None` for all other segments.
+/// alive (ADR-0016). Also takes a client's RST that answers the ATM. Returns `None` for all other
+/// segments.
 #[cold]
 pub(super) fn challenge(
     cx: &mut Context<'_>,
@@ -85,7 +86,8 @@ pub(super) fn challenge(
 ) -> Option<Decision> {
     let connections = &mut cx.flows.connections;
     if segment.resets() {
-        let is_answer = connections.accept_answer(id, segment.sequence, now);
+        let is_answer = connections.accept_answer(id, segment.sequence, now)
+            || connections.accept_denial(id, segment.sequence);
         return is_answer.then_some(Decision::Challenge(None));
     }
     let (flow, binding) = connections[id].owner();
@@ -125,10 +127,20 @@ pub(super) fn keeps_udp_flow(entry: &Connection, service: &CompiledService, now:
     }
 }
 
-/// Returns whether the client has reached the service's `max-per-client` limit.
-pub(super) fn is_client_full(cx: &Context<'_>, flow: Flow) -> Result<bool, DropReason> {
+/// Enforces `max-per-client=` for a new connection. Returns true if the client's count must be
+/// verified first, and fails with `ClientFull` if it has been.
+#[inline]
+pub(super) fn check_client_limit(
+    cx: &Context<'_>,
+    flow: Flow,
+    now: Instant,
+) -> Result<bool, DropReason> {
     let limit = cx.service(flow)?.max_per_client;
-    Ok(limit.is_some_and(|limit| cx.flows.connections.clients.get(flow) >= limit))
+    match limit.map(|limit| cx.flows.connections.admission(flow, limit, now)) {
+        None | Some(Admission::Admit) => Ok(false),
+        Some(Admission::Verify) => Ok(true),
+        Some(Admission::Refuse) => Err(DropReason::ClientFull),
+    }
 }
 
 /// Returns the server that should receive a client's SYN-ACK: the client's sticky server.

@@ -8,12 +8,14 @@
 //! `direct`, the ATM never sees the server's FIN, so it uses the client's later acknowledgements to
 //! distinguish the two cases (ADR-0016, "Half-closed connections").
 
-use std::collections::{BTreeMap, btree_map};
+use std::collections::{BTreeMap, BTreeSet, btree_map, btree_set};
 
 use model::Instant;
 use model::ids::VirtualServiceId;
 
+use super::doubt::{Doubt, Standing};
 use super::entry::FlowState;
+use super::inquiry::Inquiry;
 use super::{Connections, Entries, Flow};
 use crate::DropReason;
 
@@ -27,11 +29,16 @@ pub(crate) struct Clients {
     /// The entry ID at which the next scan step begins.
     next: Option<u32>,
     /// The counts for services that no longer have a limit. They are freed incrementally.
-    unused: Vec<btree_map::IntoIter<Flow, Count>>,
+    unused: Vec<Unused>,
     /// The latest acknowledgement number of each closing connection, by entry ID. It does not fit
     /// in the entry itself.
     acknowledged: BTreeMap<u32, u32>,
 }
+
+type Unused = (
+    btree_map::IntoIter<Flow, Count>,
+    btree_set::IntoIter<(Flow, u32)>,
+);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -40,20 +47,26 @@ struct Counts {
     /// The connection count per client. This is a B-tree, because resizing a hash table would stall
     /// forwarding.
     by_client: BTreeMap<Flow, Count>,
+    /// The client and the ID of each connection that [is verifiable](Standing::is_verifiable).
+    verifiable: BTreeSet<(Flow, u32)>,
 }
 
 /// The connections of one client to one service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Count {
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Count {
     live: u32,
     half_closed: u32,
     finishing: u32,
+    pub(super) unanswered: u32,
+    pub(super) inquiry: Option<Inquiry>,
 }
 
 impl Count {
-    /// Returns the field that counts connections in `state`, if any does.
-    fn field(&mut self, state: FlowState) -> Option<&mut u32> {
-        if state == FlowState::HalfClosed {
+    /// Returns the field that counts such connections, if any does.
+    fn field(&mut self, Standing { state, doubt, .. }: Standing) -> Option<&mut u32> {
+        if doubt != Doubt::None {
+            (doubt == Doubt::Unanswered).then_some(&mut self.unanswered)
+        } else if state == FlowState::HalfClosed {
             Some(&mut self.half_closed)
         } else if state == FlowState::Finishing {
             Some(&mut self.finishing)
@@ -65,6 +78,15 @@ impl Count {
     /// Returns the number of connections that are known to be in use.
     const fn in_use(self) -> u32 {
         self.live + self.half_closed
+    }
+
+    /// Returns how many connections count towards the limit. Recently closed connections count only
+    /// if the client is known to keep using half-closed ones.
+    pub(super) const fn total(self) -> u32 {
+        match self.half_closed {
+            0 => self.in_use(),
+            _ => self.in_use() + self.finishing,
+        }
     }
 }
 
@@ -115,7 +137,7 @@ impl Clients {
         self.unused.extend(
             before
                 .into_values()
-                .map(|counts| counts.by_client.into_iter()),
+                .map(|it| (it.by_client.into_iter(), it.verifiable.into_iter())),
         );
         self.next = self.services.values().map(|counts| counts.end).min();
     }
@@ -126,8 +148,9 @@ impl Clients {
 
     /// Counts the connections in the next slice of the connection table.
     pub(super) fn scan_some(&mut self, entries: &Entries) {
-        self.unused
-            .pop_if(|counts| counts.nth(SLICE as usize).is_none());
+        self.unused.pop_if(|(counts, ids)| {
+            counts.nth(SLICE as usize).is_none() && ids.nth(SLICE as usize).is_none()
+        });
         let Some(first) = self.next else { return };
         let end = first.saturating_add(SLICE);
         for id in first..end.min(entries.ids().end) {
@@ -135,7 +158,7 @@ impl Clients {
             if let Some(counts) = self.services.get_mut(&entry.flow.service())
                 && id >= counts.end
             {
-                counts.change(entry.flow, FlowState::Gone, entry.state);
+                counts.change(id, entry.flow, entry.standing().gone(), entry.standing());
             }
         }
         self.next = Some(end).filter(|end| *end < entries.ids().end);
@@ -144,30 +167,35 @@ impl Clients {
         }
     }
 
-    /// Returns how many connections count towards the limit of this flow's client. Recently closed
-    /// connections count only if the client is known to keep using half-closed ones.
-    pub(crate) fn get(&self, flow: Flow) -> u32 {
-        let count = self.count(flow);
-        match count.half_closed {
-            0 => count.in_use(),
-            _ => count.in_use() + count.finishing,
+    /// Returns the IDs of the verifiable connections of this flow's client, from `first` on.
+    pub(super) fn verifiable(&self, flow: Flow, first: u32) -> impl Iterator<Item = u32> {
+        let (counts, client) = (self.services.get(&flow.service()), flow.client_key());
+        let ids = counts.map(|it| it.verifiable.range((client, first)..=(client, u32::MAX)));
+        ids.into_iter().flatten().map(|(_, id)| *id)
+    }
+
+    pub(super) fn set_inquiry(&mut self, flow: Flow, inquiry: Inquiry) {
+        if let Some(counts) = self.services.get_mut(&flow.service())
+            && let Some(count) = counts.by_client.get_mut(&flow.client_key())
+        {
+            count.inquiry = Some(inquiry);
         }
     }
 
     /// Updates the counts for a connection's change of state.
     #[inline]
-    pub(super) fn change(&mut self, id: u32, flow: Flow, before: FlowState, after: FlowState) {
-        if before.is_closing() && !after.is_closing() {
+    pub(super) fn change(&mut self, id: u32, flow: Flow, before: Standing, after: Standing) {
+        if before.state.is_closing() && !after.state.is_closing() {
             self.acknowledged.remove(&id);
         }
         if let Some(counts) = self.services.get_mut(&flow.service())
             && id < counts.end
         {
-            counts.change(flow, before, after);
+            counts.change(id, flow, before, after);
         }
     }
 
-    fn count(&self, flow: Flow) -> Count {
+    pub(super) fn count(&self, flow: Flow) -> Count {
         let counts = self.services.get(&flow.service());
         let count = counts.and_then(|counts| counts.by_client.get(&flow.client_key()));
         count.copied().unwrap_or_default()
@@ -175,9 +203,14 @@ impl Clients {
 }
 
 impl Counts {
-    fn change(&mut self, flow: Flow, before: FlowState, after: FlowState) {
-        if (before.is_live() && after.is_live()) || before == after {
+    fn change(&mut self, id: u32, flow: Flow, before: Standing, after: Standing) {
+        if before == after || (before.is_verifiable() && after.is_verifiable()) {
             return;
+        }
+        if after.is_verifiable() {
+            self.verifiable.insert((flow.client_key(), id));
+        } else if before.is_verifiable() {
+            self.verifiable.remove(&(flow.client_key(), id));
         }
         let count = self.by_client.entry(flow.client_key()).or_default();
         if let Some(field) = count.field(before) {
@@ -186,7 +219,7 @@ impl Counts {
         if let Some(field) = count.field(after) {
             *field += 1;
         }
-        if *count == Count::default() {
+        if count.in_use() + count.finishing + count.unanswered == 0 {
             self.by_client.remove(&flow.client_key());
         }
     }

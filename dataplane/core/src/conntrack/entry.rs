@@ -11,6 +11,7 @@ use model::connections::{Binding, ConnectionKey};
 use model::ha::node_leases::LAG_MAX;
 use model::ids::{ServerId, VirtualServiceId};
 
+use super::doubt::Doubt;
 use super::held::SlotId;
 use super::sequence::Trust;
 use super::sync::SyncState;
@@ -179,7 +180,7 @@ impl FlowState {
         }
     }
 
-    /// Returns whether the connection counts towards its server's load.
+    /// Returns whether the connection counts towards its server's load, unless it has a [`Doubt`].
     pub(super) const fn is_live(self) -> bool {
         matches!(
             self,
@@ -191,6 +192,11 @@ impl FlowState {
                 | Self::Unconfirmed
                 | Self::Silent
         )
+    }
+
+    /// Returns whether the connection is live, and past its first packets.
+    pub(super) const fn is_connected(self) -> bool {
+        self.is_inherited() || matches!(self, Self::Established | Self::Silent)
     }
 
     /// Returns whether the connection was taken over as live, and has had no packet since.
@@ -279,6 +285,7 @@ pub(crate) struct Connection {
     /// number of datagrams after the first.
     pub(super) sequence: u32,
     pub(super) trust: Trust,
+    pub(super) doubt: Doubt,
     /// The ATMs that have joined the connection's record, if any. The set is kept when the address
     /// stops using ECMP, in case ECMP is enabled again.
     pub(crate) users: RefSet,
@@ -320,7 +327,7 @@ impl Connection {
         binding.ok_or(DropReason::AlreadyHeld)
     }
 
-    /// Returns whether the connection counts towards its server's load and its client's limit.
+    /// Returns whether the connection is neither closed by its client, reset nor idle.
     pub(crate) const fn is_live(&self) -> bool {
         self.state.is_live()
     }
@@ -399,7 +406,7 @@ impl Connection {
 
     /// Returns whether the connection's segments may bypass user space.
     pub(crate) fn may_offload(&self) -> bool {
-        matches!(self.trust, Trust::None | Trust::Full)
+        matches!(self.trust, Trust::None | Trust::Full) && self.doubt == Doubt::None
     }
 
     /// Returns whether the client has just confirmed that the connection has ended.
@@ -491,6 +498,7 @@ mod tests {
             held: None,
             sequence: 0,
             trust: Trust::Full,
+            doubt: Doubt::None,
         }
     }
 

@@ -111,7 +111,7 @@ mod tests {
     use model::Instant;
     use proptest::prelude::*;
 
-    use super::super::{Connections, Flow, SegmentKind, SyncState};
+    use super::super::{Connections, Doubt, Flow, SegmentKind, SyncState};
     use super::*;
     use crate::{HashSeed, Limits, Offload};
 
@@ -123,6 +123,7 @@ mod tests {
         Confirm(u16, u16),
         Assign(u16, u16),
         Touch(u16, SegmentKind),
+        Doubt(u16, Doubt),
         Leave(u16),
         Remove(u16),
         Sweep,
@@ -133,10 +134,18 @@ mod tests {
     fn step() -> impl Strategy<Value = Step> {
         let (port, server) = (0u16..24, 0u16..4);
         let kind = proptest::sample::select(vec![
+            SegmentKind::Ack,
             SegmentKind::Data(1),
             SegmentKind::Syn,
             SegmentKind::Fin(1),
             SegmentKind::Reset,
+        ]);
+        let doubt = proptest::sample::select(vec![
+            Doubt::None,
+            Doubt::Unanswered,
+            Doubt::Denied,
+            Doubt::Unlisted,
+            Doubt::ClosedByServer,
         ]);
         let pair = (port.clone(), server);
         prop_oneof![
@@ -146,6 +155,7 @@ mod tests {
             3 => pair.clone().prop_map(|(port, server)| Step::Confirm(port, server)),
             2 => pair.prop_map(|(port, server)| Step::Assign(port, server)),
             3 => (port.clone(), kind).prop_map(|(port, kind)| Step::Touch(port, kind)),
+            3 => (port.clone(), doubt).prop_map(|(port, doubt)| Step::Doubt(port, doubt)),
             1 => port.clone().prop_map(Step::Leave),
             2 => port.prop_map(Step::Remove),
             1 => Just(Step::Sweep),
@@ -170,11 +180,17 @@ mod tests {
             assert_eq!(connections.find(entry.flow), Some(id));
             let service = entry.flow.service();
             let load: &mut Load = loads.entry((service, entry.binding.server)).or_default();
-            if entry.state.is_live() {
+            assert!(entry.doubt == Doubt::None || entry.state.is_connected());
+            let mut verifiable = connections.clients.verifiable(entry.flow, id);
+            assert_eq!(
+                verifiable.next() == Some(id),
+                entry.standing().is_verifiable()
+            );
+            if entry.state.is_live() && matches!(entry.doubt, Doubt::None | Doubt::Unanswered) {
                 load.live += 1;
                 load.inherited += u32::from(entry.state.is_inherited());
                 load.silent += u32::from(entry.state == FlowState::Silent);
-                *clients.entry(service.0).or_insert(0) += 1;
+                *clients.entry(service.0).or_insert(0) += u32::from(entry.doubt == Doubt::None);
             } else {
                 load.idle += 1;
             }
@@ -233,6 +249,11 @@ mod tests {
                                connections.touch(id, kind, now);
                            }
                        }
+                       Step::Doubt(port, doubt) => {
+                           if let Some(id) = connections.find(flow(port)) {
+                               connections.set_doubt(id, doubt);
+                           }
+                       }
                        Step::Leave(port) => {
                            if let Some(id) = connections.find(flow(port))
                                && !connections[id].waits()
@@ -271,7 +292,7 @@ mod tests {
                    prop_assert_eq!(connections.loads.all(), loads);
                    for service in 0..3 {
                        let live = clients.get(&service).copied().unwrap_or(0);
-                       prop_assert_eq!(connections.clients.get(flow(service)), live);
+                       prop_assert_eq!(connections.clients.count(flow(service)).total(), live);
                    }
                }
            }

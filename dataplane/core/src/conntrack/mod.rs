@@ -6,12 +6,14 @@
 //! This module is independent of packet formats, the sink and the lease.
 
 mod clients;
+mod doubt;
 mod entries;
 mod entry;
 mod expiry;
 mod hashing;
 mod held;
 mod index;
+mod inquiry;
 mod loads;
 mod owners;
 pub(crate) mod packed;
@@ -30,6 +32,7 @@ use std::time::Duration;
 
 use clients::Clients;
 use conf::Protocol;
+use doubt::{Doubt, Standing};
 use entries::Entries;
 pub use entries::Listing;
 pub(crate) use entry::{Connection, ECMP_HOLD_MAX, Flow, SegmentKind};
@@ -39,6 +42,7 @@ pub(crate) use expiry::{EXPIRE_BATCH, Expiry, OVER_MAX, idle_max};
 use hashing::{Backlog, Unrecorded};
 use held::HeldPackets;
 use index::Index;
+pub(crate) use inquiry::Admission;
 pub use loads::Load;
 use loads::LoadTable;
 use model::connections::ecmp::RefSet;
@@ -185,7 +189,7 @@ impl Connections {
             .last_use(id, entry.owner(), last_use)
             .unwrap_or(entry.seen);
         Some(Progress {
-            state: entry.state.as_str(entry.protocol),
+            state: entry.standing().apparent().as_str(entry.protocol),
             idle: now.saturating_since(entry.seen.max(used)),
             age: self.entries.age(id, now),
         })
@@ -393,18 +397,21 @@ impl Connections {
         }
     }
 
-    /// Updates a connection for a packet from its server, which refreshes or resets it.
+    /// Updates a connection for a packet from its server, which refreshes, closes or resets it.
     ///
     /// Only the client can complete a handshake. Otherwise a server's retransmissions would keep
     /// the half-open connections of a SYN flood alive.
-    pub(crate) fn touch_reverse(&mut self, id: u32, reset: bool, now: Instant) {
+    pub(crate) fn touch_reverse(&mut self, id: u32, kind: SegmentKind, now: Instant) {
         let entry = &self.entries[id];
-        match (entry.state, reset) {
+        match (entry.state, kind == SegmentKind::Reset) {
             (_, true) => self.touch(id, SegmentKind::Reset, now),
             (FlowState::HalfOpen, false) => {}
             // Ignore packets that were in flight when the client reset the connection.
             (FlowState::Reset, false) if now < entry.seen + GRACE => {}
             (_, false) => self.touch(id, SegmentKind::Ack, now),
+        }
+        if matches!(kind, SegmentKind::Fin(_)) && self[id].state.is_connected() {
+            self.close_by_server(id);
         }
     }
 
@@ -422,6 +429,7 @@ impl Connections {
         self.latest = now;
         let entry = &mut self.entries[id];
         if entry.state == FlowState::Established
+            && entry.doubt == Doubt::None
             && matches!(kind, SegmentKind::Ack | SegmentKind::Data(_))
         {
             entry.seen = now;
@@ -431,6 +439,9 @@ impl Connections {
     }
 
     fn advance(&mut self, id: u32, kind: SegmentKind, now: Instant) {
+        if self[id].doubt != Doubt::None {
+            self.dispel_doubt(id, kind);
+        }
         let entry = &mut self.entries[id];
         let after = entry.after(kind, now);
         if let SegmentKind::Fin(fin) = kind {
@@ -472,15 +483,15 @@ impl Connections {
             return;
         }
         debug_assert!(!entry.has_held(), "a held packet without an end");
-        let (flow, server, before) = (entry.flow, entry.binding.server, entry.state);
-        entry.state = FlowState::Gone;
+        let (flow, before) = (entry.flow, entry.standing());
+        (entry.state, entry.doubt) = (FlowState::Gone, Doubt::None);
         self.unrecorded.remove(id, entry);
         if !entry.record.relies_on_hashing() {
             self.punts.set(flow, false);
         }
         self.by_reverse_key.remove(id, entry);
         self.fast_path.remove(id, entry.owner());
-        self.count(id, flow, server, before, FlowState::Gone);
+        self.count(id, before);
         self.timers.wheel.cancel(id);
         self.phases.cancel(id);
         self.entries.free(id, flow);
@@ -523,6 +534,7 @@ impl Connections {
             held: None,
             sequence: 0,
             trust: Trust::None,
+            doubt: Doubt::None,
             users: RefSet::EXCLUSIVE,
             recorded_phase: Phase::Active,
             requested_phase: Phase::Active,
@@ -541,11 +553,13 @@ impl Connections {
     /// through here.
     fn set_state(&mut self, id: u32, state: FlowState, seen: Instant) {
         let entry = &mut self.entries[id];
-        let before = std::mem::replace(&mut entry.state, state);
-        entry.seen = seen;
-        let (flow, server) = (entry.flow, entry.binding.server);
+        let before = entry.standing();
+        (entry.state, entry.seen) = (state, seen);
+        if !state.is_connected() {
+            entry.doubt = Doubt::None;
+        }
         self.timers.schedule(id, entry);
-        if before == FlowState::Established && state != before {
+        if before.state == FlowState::Established && state != before.state {
             self.fast_path.withdraw(id, entry.owner());
         }
         if entry.record == SyncState::Hashed {
@@ -555,23 +569,20 @@ impl Connections {
             self.backlog.waiting_since.get_or_insert(seen);
         }
         self.scan.refresh(id);
-        self.count(id, flow, server, before, state);
+        self.count(id, before);
         if self.phases.is_enabled {
             self.schedule_update(id);
         }
     }
 
-    /// Updates the load, client, pending and sticky counts for a change of state.
-    fn count(
-        &mut self,
-        id: u32,
-        flow: Flow,
-        server: ServerId,
-        before: FlowState,
-        after: FlowState,
-    ) {
-        self.loads.change((flow.service(), server), before, after);
+    /// Updates the load, client, pending and sticky counts after a change of state or doubt.
+    fn count(&mut self, id: u32, before: Standing) {
+        let entry = &self.entries[id];
+        let (flow, after) = (entry.flow, entry.standing());
+        self.loads
+            .change(entry.offer(), before.apparent(), after.apparent());
         self.clients.change(id, flow, before, after);
+        let (before, after) = (before.state, after.state);
         let is_own = |state| usize::from(!matches!(state, FlowState::Gone | FlowState::Remote));
         let own = self.by_service.get_mut(flow.service());
         *own = *own + is_own(after) - is_own(before);
@@ -607,7 +618,7 @@ impl Connections {
         let entry = &mut self.entries[id];
         let service = entry.flow.service();
         let before = std::mem::replace(&mut entry.binding, binding);
-        let state = entry.state;
+        let state = entry.standing().apparent();
         if before != binding {
             self.fast_path.remove(id, (entry.flow, before));
         }

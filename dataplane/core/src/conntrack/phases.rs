@@ -13,6 +13,7 @@ use model::connections::ecmp::RefSet;
 use model::connections::phase::{Phase, Update};
 use model::planted::{self, Bug};
 
+use super::doubt::Doubt;
 use super::entry::FlowState;
 use super::sequence::Trust;
 use super::wheel::Wheel;
@@ -84,7 +85,8 @@ impl Connection {
     fn phase(&self) -> Phase {
         use FlowState::*;
         match self.state {
-            _ if self.may_be_alive() => Phase::Unconfirmed,
+            // Only its own packets may change what a successor does with a connection.
+            _ if self.may_be_alive() || self.doubt == Doubt::ClosedByServer => Phase::Unconfirmed,
             Gone | Pending | Established | Inherited | Remote => Phase::Active,
             HalfOpen | Exchange => Phase::Starting,
             Unconfirmed => Phase::Unconfirmed,
@@ -220,6 +222,7 @@ impl Connections {
 
     /// Takes over a connection in the phase of its record.
     pub(super) fn restore_phase(&mut self, id: u32, now: Instant) {
+        self.set_doubt(id, Doubt::None);
         let entry = &self.entries[id];
         // If this ATM succeeds itself, it may have seen a packet that the record does not show.
         let is_revived = self.phases.updates.is_scheduled(id) && entry.is_established();

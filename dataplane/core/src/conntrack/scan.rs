@@ -174,11 +174,6 @@ impl Connections {
         }
     }
 
-    /// Stops counting a silent connection, as after a close that may have been forged.
-    pub(crate) fn assume_closed(&mut self, id: u32) {
-        self.set_state(id, FlowState::Idle, self[id].seen);
-    }
-
     /// Scans the next slice, and returns the ids of its connections.
     pub(crate) fn scan_some(&mut self) -> Vec<u32> {
         self.clients.scan_some(&self.entries);

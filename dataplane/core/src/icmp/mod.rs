@@ -18,6 +18,7 @@ use crate::fragments::part::FragmentInfo;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::SenderLimiter;
+use crate::neighbour::ifaces::L2Hop;
 use crate::rewrite;
 use crate::routing::Routing;
 use crate::transport::Segment;
@@ -137,6 +138,19 @@ impl IcmpResponder {
         reset::challenge(packet, number, hop, &mut self.identification, permit)
             .map_err(DropReason::Malformed)?;
         Ok(Verdict::Challenge)
+    }
+
+    /// Asks the sender of `packet` whether it still has its connection between these ports of the
+    /// VIP and its own. The caller limits the rate.
+    pub(crate) fn ask<S: Sink>(
+        &mut self,
+        packet: &Ip<&mut [u8]>,
+        ports: (u16, u16),
+        number: u32,
+        hop: L2Hop,
+        permit: &mut TxPermit<'_, S>,
+    ) {
+        reset::ask(packet, ports, number, hop, &mut self.identification, permit);
     }
 
     /// Rejects a packet as a host would, with an RST (RFC 9293 §3.10.7.1) or with port unreachable

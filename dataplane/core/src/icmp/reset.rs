@@ -29,10 +29,11 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
         .sequence
         .wrapping_add(data)
         .wrapping_add(counts(tcp::SYN) + counts(tcp::FIN));
+    let ports = (segment.destination_port, segment.source_port);
     let header = if segment.flags & tcp::ACK != 0 {
-        reply_header(&segment, segment.acknowledgement, 0, tcp::RST)
+        reply_header(ports, segment.acknowledgement, 0, tcp::RST)
     } else {
-        reply_header(&segment, 0, after, tcp::RST | tcp::ACK)
+        reply_header(ports, 0, after, tcp::RST | tcp::ACK)
     };
     send(packet, header, hop, identification, permit);
     Ok(())
@@ -46,9 +47,23 @@ pub(crate) fn challenge<B: Deref<Target = [u8]>, S: Sink>(
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) -> Result<(), Malformed> {
-    let header = reply_header(&Tcp::parse(packet.payload())?, 0, number, tcp::ACK);
-    send(packet, header, hop, identification, permit);
+    let syn = Tcp::parse(packet.payload())?;
+    let ports = (syn.destination_port, syn.source_port);
+    ask(packet, ports, number, hop, identification, permit);
     Ok(())
+}
+
+/// Sends the sender of `packet` a bare ACK of `number`, with this source and destination port.
+pub(crate) fn ask<B: Deref<Target = [u8]>, S: Sink>(
+    packet: &Ip<B>,
+    ports: (u16, u16),
+    number: u32,
+    hop: L2Hop,
+    identification: &mut u32,
+    permit: &mut TxPermit<'_, S>,
+) {
+    let header = reply_header(ports, 0, number, tcp::ACK);
+    send(packet, header, hop, identification, permit);
 }
 
 fn send<B: Deref<Target = [u8]>, S: Sink>(
@@ -75,17 +90,17 @@ fn send<B: Deref<Target = [u8]>, S: Sink>(
     permit.transmit(hop.iface, head.bytes(), &[]);
 }
 
-/// Returns the TCP header of a reply to `segment`, without its checksum.
+/// Returns the TCP header of a reply, without its checksum.
 fn reply_header(
-    segment: &Tcp,
+    (source_port, destination_port): (u16, u16),
     sequence: u32,
     acknowledgement: u32,
     flags: u8,
 ) -> [u8; tcp::MIN_HEADER_LEN] {
     const ACKNOWLEDGEMENT_AT: usize = 8;
     let mut header = [0; tcp::MIN_HEADER_LEN];
-    header[0..2].copy_from_slice(&segment.destination_port.to_be_bytes());
-    header[2..4].copy_from_slice(&segment.source_port.to_be_bytes());
+    header[0..2].copy_from_slice(&source_port.to_be_bytes());
+    header[2..4].copy_from_slice(&destination_port.to_be_bytes());
     header[tcp::SEQUENCE_AT..tcp::SEQUENCE_AT + 4].copy_from_slice(&sequence.to_be_bytes());
     header[ACKNOWLEDGEMENT_AT..ACKNOWLEDGEMENT_AT + 4]
         .copy_from_slice(&acknowledgement.to_be_bytes());

@@ -97,7 +97,7 @@ impl FlowTracker {
             self.connections
                 .check_sequence(id, segment.kind, segment.acknowledgement, now);
         }
-        self.connections.touch_reverse(id, segment.resets(), now);
+        self.connections.touch_reverse(id, segment.kind, now);
     }
 
     /// Returns the service and the server of a connection.
@@ -233,8 +233,8 @@ impl FlowTracker {
     pub(crate) fn scan_some(&mut self, table: &ServiceTable, counters: &mut Counters) {
         for id in self.connections.scan_some() {
             self.link(table, counters, id);
-            if self.socket_lists.has_closed(table, &self.connections[id]) == Some(true) {
-                self.connections.assume_closed(id);
+            if let Some((is_listed, _)) = self.socket_lists.look_up(table, &self.connections[id]) {
+                self.connections.set_listed(id, is_listed);
             }
             // A client whose address has become a VIP must be refused, and the fast path cannot do
             // that.

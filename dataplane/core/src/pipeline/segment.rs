@@ -15,9 +15,10 @@ use crate::affinity::ecmp::{self, Intent};
 use crate::affinity::exclusive::Opening;
 use crate::affinity::exclusive::records::{record_reuse, stick_again};
 use crate::affinity::{Affinity, Decision};
-use crate::conntrack::{Flow, SegmentKind};
+use crate::conntrack::{Connection, Flow, SegmentKind};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
+use crate::neighbour::UNRESOLVED;
 use crate::offload::fast_path::Direction;
 use crate::offload::offload_flow;
 use crate::rewrite::{self, PlanError};
@@ -97,6 +98,7 @@ impl Pipeline {
                     .icmp
                     .challenge(&mut self.routing, packet, number, frame, now, permit);
             }
+            Decision::VerifyCount => return self.verify_count(flow, frame, packet, now, permit),
             &Decision::OutboundReply(id) => {
                 return self.forward_outbound_reply(id, frame, packet, segment, now, permit);
             }
@@ -174,6 +176,32 @@ impl Pipeline {
             return Ok(());
         }
         Err(DropReason::ClientNotAllowed)
+    }
+
+    /// Asks the sender of a SYN about its other connections. It will retransmit the SYN.
+    #[cold]
+    fn verify_count<S: Sink>(
+        &mut self,
+        flow: Flow,
+        frame: FrameInfo,
+        packet: &Ip<&mut [u8]>,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Verdict, DropReason> {
+        let routing = &mut self.routing;
+        let routed = routing.reply_hop((packet.destination(), packet.source()), frame, now);
+        // Too few frames can wait for an unresolved neighbour, so these go back as the SYN came.
+        let is_direct = routing.came_directly(frame);
+        let back = is_direct.then(|| routing.ifaces.hop(frame.sender()));
+        let hop = routed.filter(|it| it.to != UNRESOLVED).or(back);
+        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+        let (lists, connections) = (&self.flows.socket_lists, &mut self.flows.connections);
+        let is_listed = |entry: &Connection| lists.confirms(&routing.table, entry, now);
+        for (other, number) in connections.next_questions(flow, is_listed, now) {
+            let ports = (other.vip_port(), other.port());
+            self.icmp.ask(packet, ports, number, hop, permit);
+        }
+        Ok(Verdict::Challenge)
     }
 
     /// Queues a packet behind the first packet of a pending connection.

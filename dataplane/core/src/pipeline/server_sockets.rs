@@ -1,6 +1,6 @@
 //! Finds the silent connections that their servers no longer have (ADR-0016).
 //!
-//! Invariant: such a connection stops counting, but keeps its entry. A wrong list breaks nothing.
+//! Invariant: a list changes only whether a connection counts, so a wrong one breaks nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,6 +17,8 @@ use crate::table::services::ServiceTable;
 
 /// A list says nothing about a connection that had a packet this soon before the list arrived.
 const LIST_AGE_MAX: Duration = Duration::from_secs(20);
+/// How long a list vouches for a connection. The longest lists come about once a minute.
+const LIST_VALIDITY: Duration = Duration::from_secs(90);
 /// The time between two scans, and the addition for each entry that keeps them below 1 % of a CPU.
 const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 const SCAN_PAUSE_EACH: Duration = Duration::from_micros(30);
@@ -65,9 +67,19 @@ impl SocketLists {
         }
     }
 
-    /// Returns whether the server of a silent connection has closed it, or `None` if that is
-    /// unknown.
-    pub(super) fn has_closed(&self, table: &ServiceTable, entry: &Connection) -> Option<bool> {
+    /// Returns whether its server has recently listed a silent connection.
+    pub(super) fn confirms(&self, table: &ServiceTable, entry: &Connection, now: Instant) -> bool {
+        self.look_up(table, entry)
+            .is_some_and(|(is_listed, at)| is_listed && now < at + LIST_VALIDITY)
+    }
+
+    /// Returns whether its server lists a silent connection, and the time of that list. Returns
+    /// `None` if no list covers the connection.
+    pub(super) fn look_up(
+        &self,
+        table: &ServiceTable,
+        entry: &Connection,
+    ) -> Option<(bool, Instant)> {
         let (since, (flow, binding)) = (entry.silent_since()?, entry.owner());
         let (list, at) = self
             .by_server
@@ -84,6 +96,6 @@ impl SocketLists {
         let is_covered = since + LIST_AGE_MAX <= *at && (is_listed(local.1) || is_listed(0));
         let fingerprint = ServerSockets::fingerprint(local.into(), peer.into());
         (is_covered || planted::is(Bug::PartialListBelieved))
-            .then(|| list.fingerprints.binary_search(&fingerprint).is_err())
+            .then(|| (list.fingerprints.binary_search(&fingerprint).is_ok(), *at))
     }
 }

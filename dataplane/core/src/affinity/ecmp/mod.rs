@@ -112,11 +112,11 @@ impl Ecmp {
         }
         let (table, connections) = (&cx.routing.table, &cx.flows.connections);
         let service = table.service_of(flow.service())?;
-        let begins = segment.opens && !found.is_some_and(|id| connections[id].is_live());
+        let begins = segment.opens && !found.is_some_and(|id| connections[id].counts_for_client());
         let entry = found.map(|id| (id, &connections[id]));
         let continues = segment.protocol == Protocol::Udp && entry.is_some();
-        if begins && !continues && schedule::is_client_full(cx, flow)? {
-            return Err(DropReason::ClientFull);
+        if begins && !continues && schedule::check_client_limit(cx, flow, now)? {
+            return Ok(Decision::VerifyCount);
         }
         let keeps = |id, server| match segment.protocol {
             Protocol::Tcp => {

@@ -118,8 +118,10 @@ impl Exclusive {
         connections.check_sequence(id, segment.kind, segment.sequence, now);
         let moves = match segment.protocol {
             Protocol::Tcp if segment.opens => {
-                if !connections[id].is_live() && schedule::is_client_full(cx, flow)? {
-                    return Err(DropReason::ClientFull);
+                if !connections[id].counts_for_client()
+                    && schedule::check_client_limit(cx, flow, now)?
+                {
+                    return Ok(Decision::VerifyCount);
                 }
                 let connections = &mut cx.flows.connections;
                 connections.sync_last_use(id, now, |key| permit.last_use(key));
@@ -171,8 +173,8 @@ impl Exclusive {
         if service.per_packet {
             return Decision::per_packet(cx, flow, now);
         }
-        if schedule::is_client_full(cx, flow)? {
-            return Err(DropReason::ClientFull);
+        if schedule::check_client_limit(cx, flow, now)? {
+            return Ok(Decision::VerifyCount);
         }
         let server =
             if let Some(hashed_server) = self.hashed_server_of_datagram(cx, flow, frame, now) {

@@ -125,8 +125,8 @@ enum Step {
     /// The client sends a bare ACK or one byte.
     Client(&'static [u8]),
     Forged(u8, u32, &'static [u8]),
-    /// A spoofed RST whose source address is that of the server behind NAT.
-    ForgedByServer(u32),
+    /// A spoofed RST or FIN whose source address is that of the server behind NAT.
+    ForgedByServer(u8, u32),
     ForgedIcmp(u8),
     Sleep(u64),
     Flood,
@@ -142,7 +142,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         3 => data().prop_map(Step::Client),
         9 => (flags, guess(), data()).prop_map(|(flags, at, data)| Step::Forged(flags, at, data)),
-        1 => guess().prop_map(Step::ForgedByServer),
+        2 => (select(vec![RST, FIN]), guess()).prop_map(|(flag, at)| Step::ForgedByServer(flag, at)),
         1 => (0_u8..5).prop_map(Step::ForgedIcmp),
         4 => select(vec![1, 5, 20, 250, 299]).prop_map(Step::Sleep),
         2 => Just(Step::Flood),
@@ -169,9 +169,9 @@ fn run(port: u16, early: &[(u8, u32)], steps: Vec<Step>) -> Result<(), TestCaseE
                 guaranteed = target.rig.now + GUARANTEE;
             }
             Step::Forged(flags, sequence, data) => target.send(flags, sequence, data),
-            Step::ForgedByServer(guess) => {
-                let reset = Packet::tcp((SERVER, port), (CLIENT, 1), RST | ACK, b"");
-                let frame = numbered(reset, 8, guess).frame(SERVER_MAC, ATM);
+            Step::ForgedByServer(flag, guess) => {
+                let close = Packet::tcp((SERVER, port), (CLIENT, 1), flag | ACK, b"");
+                let frame = numbered(close, 8, guess).frame(SERVER_MAC, ATM);
                 let _verdict = target.rig.raw(&frame);
             }
             Step::ForgedIcmp(code) => {

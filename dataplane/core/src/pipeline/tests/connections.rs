@@ -686,6 +686,9 @@ fn a_client_has_so_many_connections_at_most() {
         assert_eq!(send(port, SYN), Verdict::Transmit);
         assert_eq!(send(port, ACK), Verdict::Transmit);
     }
+    assert_eq!(send(3, SYN), Verdict::Challenge);
+    rig.sleep(SECOND);
+    let mut send = |port, flags| rig.tcp(port, UNREPLICATED, flags);
     assert_eq!(send(3, SYN), Verdict::Drop(DropReason::ClientFull));
     assert_eq!(send(2, SYN), Verdict::Transmit, "it has this one");
     assert_eq!(send(1, FIN | ACK), Verdict::Transmit);

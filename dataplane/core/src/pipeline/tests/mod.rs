@@ -10,6 +10,7 @@ mod capture;
 mod checker;
 mod connections;
 mod counters;
+mod counts;
 mod ecmp;
 mod fast_path;
 mod firewall;

@@ -11,9 +11,9 @@ const MINUTE: Duration = Duration::from_mins(1);
 const ENTRIES: u16 = 640;
 
 /// An active ATM and its backup, which get the same records.
-struct Pair {
-    active: Rig,
-    backup: Rig,
+pub(super) struct Pair {
+    pub(super) active: Rig,
+    pub(super) backup: Rig,
     epoch: u64,
 }
 
@@ -22,7 +22,7 @@ impl Pair {
         Self::with(|_| ())
     }
 
-    fn with(change: fn(&mut ForwardingTable)) -> Self {
+    pub(super) fn with(change: fn(&mut ForwardingTable)) -> Self {
         let [active, backup] = [(); 2].map(|()| {
             let mut table = table();
             table.replicates_phases = true;
@@ -43,7 +43,7 @@ impl Pair {
     }
 
     /// The backup takes over with the records that are committed.
-    fn crash(&mut self) {
+    pub(super) fn crash(&mut self) {
         self.active.revoke_lease();
         self.active.out = Capture::default();
         self.active
@@ -57,14 +57,14 @@ impl Pair {
         self.active.resolve_neighbours();
     }
 
-    fn switch_over(&mut self) {
+    pub(super) fn switch_over(&mut self) {
         self.active.revoke_lease();
         self.active.out.updated = self.active.forwarder.handover(self.active.now).updates;
         self.commit();
         self.crash();
     }
 
-    fn commit(&mut self) {
+    pub(super) fn commit(&mut self) {
         let out = &mut self.active.out;
         let mut changes = Vec::from_iter(out.closed.drain(..).map(ConnectionChange::Close));
         changes.extend(
@@ -81,7 +81,7 @@ impl Pair {
         self.backup.commit(&changes);
     }
 
-    fn sleep(&mut self, time: Duration) {
+    pub(super) fn sleep(&mut self, time: Duration) {
         for _ in 0..time.as_secs() {
             self.active.sleep(SECOND);
             self.backup.now = self.active.now;
@@ -91,7 +91,7 @@ impl Pair {
     }
 
     /// Sends one segment for each of `flags`, and returns the last one's verdict.
-    fn send(&mut self, from: u16, to: u16, flags: &[u8]) -> Verdict {
+    pub(super) fn send(&mut self, from: u16, to: u16, flags: &[u8]) -> Verdict {
         flags.iter().fold(Verdict::Host, |_, flags| {
             let verdict = self.active.tcp(from, to, *flags);
             self.commit();
@@ -113,7 +113,7 @@ impl Pair {
     }
 
     /// Returns the number of connections that count, and that of all entries.
-    fn counts(&self) -> (u32, usize) {
+    pub(super) fn counts(&self) -> (u32, usize) {
         let forwarder = &self.active.forwarder;
         (
             forwarder.loads().values().map(|it| it.live).sum(),
@@ -343,14 +343,17 @@ fn a_silent_connection_stops_counting_when_its_server_no_longer_has_it() {
             endpoints: [local].into(),
             fingerprints: vec![crate::ServerSockets::fingerprint(local, (CLIENT, 1).into())],
         };
-        pair.active
-            .forwarder
-            .set_server_sockets(SERVERS[0].into(), list.into(), pair.active.now);
+        for atm in [&mut pair.active, &mut pair.backup] {
+            atm.forwarder
+                .set_server_sockets(SERVERS[0].into(), list.clone().into(), atm.now);
+        }
         pair.sleep(MINUTE);
         live(&pair)
     };
     // The first list may be older than the connections, and the second is for another port.
     assert_eq!([QUORUM, ASYNC, QUORUM].map(&mut report), [3, 3, 1]);
+    // A successor has its own lists, which apply once it knows that a connection is silent.
+    assert_eq!([QUORUM; 15].map(&mut report), [1; 15]);
     pair.crash();
     assert_eq!(live(&pair), 1);
     assert_eq!(
