@@ -42,6 +42,8 @@ pub(crate) struct ServiceHashing {
     agreed: Hashing,
     /// This ATM's role for the service's VIP.
     pub(crate) role: AddressRole,
+    /// The low bits of the epoch, if the active ATM owns all addresses.
+    leader_epoch: Option<u32>,
     /// For an ECMP address, the time at which all ATMs were confirmed to have made their records
     /// for this version of the hash table.
     known_since: Option<Instant>,
@@ -76,13 +78,30 @@ struct Activity {
     /// Set once the service has scheduled by hash, or sent an untracked first packet to its hashed
     /// server.
     has_hashed: bool,
-    /// The latest time at which another ATM may have forwarded a packet of an unsynced connection.
-    unsynced: Instant,
+    unsynced: Option<Unsynced>,
     last_untracked: Option<Instant>,
     /// The last time that a first packet was sent to its hashed server untracked.
     last_overflow: Option<Instant>,
     /// The last time that this ATM reported an untracked ECMP connection to the log.
     last_report: Option<Instant>,
+}
+
+/// The unsynced connections that this ATM must expect.
+#[derive(Clone, Copy, Debug)]
+struct Unsynced {
+    /// The latest time at which another ATM may have forwarded a packet of one.
+    since: Instant,
+    /// See [`Hashing::are_unsynced_finished`].
+    are_finished: bool,
+}
+
+impl Unsynced {
+    fn marked_in(agreed: &Hashing, now: Instant) -> Option<Self> {
+        agreed.has_unsynced.then_some(Self {
+            since: now,
+            are_finished: agreed.are_unsynced_finished,
+        })
+    }
 }
 
 /// The progress towards making `next` the `current` set.
@@ -112,14 +131,21 @@ impl ServiceHashing {
         let known_before = known_before.and_then(|old| old.known_since);
         let mut lookup = |set: &SharedList<HashedServer>| tables.for_hashed_servers(set);
         let (current, next) = (lookup(&agreed.current), lookup(&agreed.next));
-        let mut activity = old.map_or_else(|| Activity::new(now), |old| old.activity.clone());
+        let mut activity =
+            old.map_or_else(|| Activity::new(&agreed, now), |old| old.activity.clone());
         if same_version.is_none() {
             activity.last_report = None;
         }
-        let has_new_unsynced =
-            |old: &Hashing| !old.has_unsynced || old.unsynced_version != agreed.unsynced_version;
-        if old.is_some_and(|old| has_new_unsynced(&old.agreed)) {
-            activity.unsynced = now;
+        // Within its epoch, the active ATM loses no connection. A fork and its merge set the mark
+        // only in case the epoch ends, and `begin_epoch` then reads it (ADR-0062).
+        let leader_epoch = (role == AddressRole::LEADER).then_some(table.roles.last_epoch);
+        let adds_none = |old: &Self| {
+            (leader_epoch.is_some() && old.leader_epoch == leader_epoch)
+                || (old.agreed.has_unsynced
+                    && old.agreed.unsynced_version == agreed.unsynced_version)
+        };
+        if !agreed.has_unsynced || !old.is_some_and(adds_none) {
+            activity.unsynced = Unsynced::marked_in(&agreed, now);
         }
         // Merging a fork keeps `has_unsynced`, but clears `is_hashed`.
         activity.has_hashed |=
@@ -136,6 +162,7 @@ impl ServiceHashing {
         let is_removed = service.ports.is_empty();
         Self {
             role,
+            leader_epoch,
             known_since: is_known.then(|| known_before.unwrap_or(now)),
             postponed: same_version.and_then(|old| old.postponed),
             by_hash: Picker::Maglev(next.clone()),
@@ -182,7 +209,7 @@ impl ServiceHashing {
 
     /// Discards the previous epoch's observations. Its untracked connections count as unsynced.
     pub(crate) fn begin_epoch(&mut self, now: Instant) {
-        self.activity = Activity::new(now);
+        self.activity = Activity::new(&self.agreed, now);
         self.clients.begin_epoch();
         self.hash_commit = HashCommit::Scanning(0);
         self.known_since = self.known_since.map(|_| now);
@@ -310,8 +337,8 @@ impl ServiceHashing {
         hashed_server: ServerId,
         now: Instant,
     ) -> bool {
-        let has_unsynced = self.agreed.has_live_unsynced();
-        let unsynced = has_unsynced.then_some(self.activity.unsynced);
+        let unsynced = self.activity.unsynced.filter(|it| !it.are_finished);
+        let unsynced = unsynced.map(|it| it.since);
         let untracked = match self.protocol {
             // A stray segment is no sign of a handshake.
             Protocol::Tcp => self.activity.last_overflow,
@@ -384,20 +411,20 @@ impl ServiceHashing {
     pub(crate) fn unknown_until(&self) -> Option<Instant> {
         let untracked = self.activity.last_untracked;
         let untracked = untracked.map(|last| last + self.longest_silence);
-        if !self.agreed.has_unsynced {
+        let Some(unsynced) = self.activity.unsynced else {
             return untracked;
-        }
-        let silence = match self.agreed.are_unsynced_finished {
+        };
+        let silence = match unsynced.are_finished {
             true => self.longest_silence.min(OVER_MAX),
             false => self.longest_silence,
         };
-        untracked.max(Some(self.activity.unsynced + silence))
+        untracked.max(Some(unsynced.since + silence))
     }
 
     /// Returns whether every connection without an entry has been closed by its client.
     pub(crate) fn are_unknown_finished(&self, now: Instant) -> bool {
         let untracked = self.activity.last_untracked;
-        self.agreed.are_unsynced_finished
+        self.activity.unsynced.is_some_and(|it| it.are_finished)
             && untracked.is_none_or(|last| now >= last + self.longest_silence)
     }
 
@@ -456,13 +483,13 @@ fn is_hashable(set: &[HashedServer], server: ServerId) -> bool {
 }
 
 impl Activity {
-    const fn new(now: Instant) -> Self {
+    fn new(agreed: &Hashing, now: Instant) -> Self {
         Self {
             first_packets: Limiter::new(QUIET_INTERVAL, QUIET_BURST),
             turns: Limiter::new(TURN_INTERVAL, TURN_BURST),
             is_busy: false,
             has_hashed: false,
-            unsynced: now,
+            unsynced: Unsynced::marked_in(agreed, now),
             last_untracked: None,
             last_overflow: None,
             last_report: None,

@@ -124,7 +124,7 @@ impl Node {
         }
         let merger = Arc::new(Merger::new(fork.state(), &group));
         // Once this command is applied, all entries from any earlier merge attempt are applied too.
-        self.commit_merge(&merger.command(&fork, &group, epoch), limit)
+        self.commit_merge(&merger.first_command(&fork, &group, epoch), limit)
             .await?;
         drop((fork, group));
         let (mut merged, mut records) = (None::<Fork>, 0);

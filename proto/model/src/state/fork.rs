@@ -9,8 +9,9 @@ use crate::Prefix;
 use crate::access::blocks::Block;
 use crate::command::{Command, Control, Response};
 use crate::ha::node_leases::LeaseChange;
+use crate::hashing::{HashedServer, HashingTable};
 use crate::health::{ClusterEvent, EventKind, Override, OverrideKey};
-use crate::ids::Epoch;
+use crate::ids::{Epoch, VirtualServiceId};
 use crate::state::State;
 use crate::state::merge::Merge;
 
@@ -21,6 +22,7 @@ pub struct Fork {
     /// The number of the last event before the fork.
     first_event: u64,
     first_blocks: BTreeMap<Prefix, Block>,
+    first_hashing: HashingTable,
     /// The names of the servers whose admin state an operator has set since the fork.
     administered: BTreeSet<String>,
     /// The names of the ATMs that an operator has enabled since the fork.
@@ -31,7 +33,8 @@ impl Fork {
     /// Forks `state`, which must include every entry of the local log.
     ///
     /// A fork is always marked as having unsynced connections (ADR-0032), because its ATM may enter
-    /// a new cluster epoch at any time and discard its unrecorded connections.
+    /// a new cluster epoch at any time and discard its unrecorded connections. Until it does, its
+    /// forwarder disregards the mark (ADR-0062).
     pub fn new(mut state: State) -> Self {
         state
             .hashing
@@ -39,6 +42,7 @@ impl Fork {
         Self {
             first_event: state.events().last(),
             first_blocks: state.access.blocks.clone(),
+            first_hashing: state.hashing.clone(),
             administered: BTreeSet::new(),
             enabled_atms: BTreeSet::new(),
             state,
@@ -119,11 +123,17 @@ impl Fork {
 
     /// Removes services with unchanged server sets from a `CommitHashTable`, so that their flags
     /// for unsynced connections stay set. Changed sets must still be committed, or a drained server
-    /// would stay in the hash table while the ATM serves alone.
+    /// would stay in the hash table while the ATM serves alone. Sets with a removed server or
+    /// service are left to the cluster, where only a commit drops those, and not a merge.
     fn without_idle_hash_commits(&self, mut command: Command) -> Command {
         if let Command::Control(Control::CommitHashTable { services, .. }) = &mut command {
-            let hashing = |id| self.state.hashing(id);
-            services.retain(|(id, _)| hashing(*id).is_some_and(|it| it.is_remapped()));
+            let (state, servers) = (&self.state, self.state.servers());
+            let stays = |it: &HashedServer| servers.get(&it.server).is_some_and(|it| it.configured);
+            services.retain(|(id, _)| {
+                let hashing = state.hashing(*id).filter(|it| it.is_remapped());
+                hashing.is_some_and(|it| it.current.iter().all(stays))
+                    && state.services().get(id).is_some_and(|it| it.configured)
+            });
         }
         command
     }
@@ -204,6 +214,12 @@ impl Fork {
         };
         let servers = saved.administered.iter().filter(differs);
         (group.events().last() > saved.last_event).then(|| servers.cloned().collect())
+    }
+
+    /// Returns true if the fork has replaced the `current` set of a service.
+    pub(crate) fn has_rehashed(&self, service: VirtualServiceId) -> bool {
+        let first = self.first_hashing.services.get(&service);
+        first.map(|it| &it.current) != self.state.hashing(service).map(|it| &it.current)
     }
 
     pub(crate) const fn administered(&self) -> &BTreeSet<String> {

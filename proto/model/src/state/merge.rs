@@ -85,9 +85,24 @@ impl Merger {
         self.servers.is_identity() && self.services.is_identity()
     }
 
-    /// Returns the command that merges everything but connections and sticky clients. It must be
-    /// committed before the [`records`](Self::records), which may need its servers and services.
+    /// Returns the command that precedes the [`records`](Self::records), which may need its servers
+    /// and services. It leaves out the hash tables that the fork has committed: they would move the
+    /// connections whose records a crash keeps from following (ADR-0062).
+    pub fn first_command(&self, fork: &Fork, group: &State, epoch: Epoch) -> Command {
+        let mut merge = self.changes(fork, group, epoch);
+        let has_rehashed = |own| fork.has_rehashed(own);
+        merge
+            .hashing
+            .retain(|id, _| !self.services.in_fork(*id).is_some_and(has_rehashed));
+        Command::Control(Control::Merge(Box::new(merge)))
+    }
+
+    /// Returns the command that follows the records, and merges everything else.
     pub fn command(&self, fork: &Fork, group: &State, epoch: Epoch) -> Command {
+        Command::Control(Control::Merge(Box::new(self.changes(fork, group, epoch))))
+    }
+
+    fn changes(&self, fork: &Fork, group: &State, epoch: Epoch) -> Merge {
         let state = fork.state();
         let target = |target: &CheckTarget| {
             let server = self.servers.in_group(target.server)?;
@@ -107,7 +122,7 @@ impl Merger {
         let roles = roles.filter_map(|((server, service), role)| {
             Some(((self.servers.in_group(*server)?, service.clone()), *role))
         });
-        Command::Control(Control::Merge(Box::new(Merge {
+        Merge {
             epoch,
             version: self.version,
             servers: self.servers.differing(state.servers(), group.servers()),
@@ -126,7 +141,7 @@ impl Merger {
             blocks: fork.new_blocks(),
             events: fork.new_events().cloned().collect(),
             last_event: state.events().last(),
-        })))
+        }
     }
 
     /// Returns the sync records that make the connections and sticky clients of `group` match

@@ -353,13 +353,25 @@ fn a_fork_commits_its_sets_but_keeps_its_unsynced_connections() {
 }
 
 #[test]
+fn a_server_that_was_removed_before_a_fork_leaves_after_the_merge() {
+    let mut group = active(web(&["a", "b"], &[100]));
+    apply(&mut group, web(&["b"], &[100]));
+    let mut fork = Fork::new(group.clone());
+    fork.apply(Command::Control(hash_commit(fork.state())), &group);
+    let merger = Merger::new(fork.state(), &group);
+    group.apply(merger.command(&fork, &group, epoch(&group)));
+    commit_hash_table(&mut group);
+    assert_eq!(group.servers().len(), 1);
+}
+
+#[test]
 fn a_merge_brings_back_the_hashed_servers_that_the_group_has_dropped() {
     let mut group = active(web(&["a", "b"], &[100]));
     apply(&mut group, web(&["b"], &[100]));
     let fork = Fork::new(group.clone());
     let merger = Merger::new(fork.state(), &group);
     // The `CommitHashTable` is in the cluster's log, but is applied only after the merge has begun.
-    let first = merger.command(&fork, &group, epoch(&group));
+    let first = merger.first_command(&fork, &group, epoch(&group));
     commit_hash_table(&mut group);
     assert_eq!(group.servers().len(), 1);
     group.apply(first);

@@ -371,7 +371,8 @@ fn merge(fork: &mut Fork, group: &mut State, meanwhile: &[Action]) -> usize {
         assert_eq!(stored, command);
         assert_eq!(group.apply(stored), Response::Changed(true));
     };
-    merge_rest(fork, group);
+    let first = merger.first_command(fork, group, epoch(group));
+    assert_eq!(group.apply(first), Response::Changed(true));
     let records = merger.records(fork.state(), group, None);
     let mut refused = commit(group, &records);
     let merged = fork.state().clone();

@@ -321,7 +321,9 @@ fn a_stray_leaves_no_trace_but_an_unsynced_connection_is_adopted() {
         .unwrap();
     assert_eq!(service.hashing.unknown_until(), None);
 
-    rig.change(&with_unsynced(server_sets(DSR, DSR, 2)));
+    let mut table = table_with(Scheduler::Maglev, &with_unsynced(server_sets(DSR, DSR, 2)));
+    table.roles.last_epoch += 1;
+    rig.install(table);
     assert!(rig.by_kernel(&segment(7, ACK, 1)).is_some());
     assert_eq!(rig.state(7), Some("established"));
 }

@@ -6,6 +6,7 @@ mod failovers;
 mod first_packets;
 mod handover;
 mod in_kernel;
+mod stalls;
 mod unknown;
 mod unsynced;
 
@@ -84,7 +85,7 @@ fn ports(in_all: u16, in_fewer: u16) -> impl Iterator<Item = u16> {
     tables.set_addresses((0..).map(ServerId).zip(SERVERS.map(|it| (it.into(), None))));
     let [all, fewer] = [ALL, FEWER].map(|servers| {
         let share: Vec<_> = servers.iter().map(|id| (ServerId(*id), 1)).collect();
-        tables.get_unfilled(&share)
+        tables.get(&share)
     });
     (1..u16::MAX).filter(move |port| {
         all.server_of(CLIENT.into(), *port) == Some(ServerId(in_all))
