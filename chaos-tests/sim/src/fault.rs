@@ -53,9 +53,11 @@ pub(crate) enum Fault {
         iface: Option<usize>,
         fault: LinkFault,
     },
-    /// No frame passes between an ATM and the other ATMs, but all reach the tie-breaker. Two ATMs
-    /// may then serve.
+    /// No frame passes between an ATM and the other ATMs. All reach the tie-breaker, but it does
+    /// not route between them. Two ATMs may then serve.
     Split { atm: usize },
+    /// Likewise, but the tie-breaker routes, so that only one ATM may serve.
+    IsolatedPorts { atm: usize },
     /// A firewall drops the tunnel packets of an ATM.
     NoTunnels { atm: usize },
     /// An ATM's routing daemon loses its session with the router.
@@ -68,7 +70,8 @@ pub(crate) enum Fault {
     LimitedArp { interval_ms: u64 },
     /// The switch replies to ARP requests for a VIP with the MAC address that last announced it.
     CachedArp,
-    /// The switch cuts ARP packets to their standard length, which removes the beacons.
+    /// The switch cuts ARP packets to their standard length, which removes the beacons. The
+    /// tie-breaker routes none either.
     ShortArp,
     /// A host that is not an ATM replies to ARP requests for the first VIP.
     ForeignOwner,
@@ -166,6 +169,7 @@ impl Fault {
                 ..
             }
             | Self::Split { .. }
+            | Self::IsolatedPorts { .. }
             | Self::TieBreakerDown { .. }
             | Self::SlowTieBreaker { .. }
             | Self::ForeignOwner => Severity::Host,

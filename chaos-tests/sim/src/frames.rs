@@ -5,12 +5,13 @@ use std::net::Ipv4Addr;
 use dataplane_core::MacAddr;
 use dataplane_core::testing::{Packet, RST, arp};
 
-use crate::configuration::{self, PORT, ROUTER_MAC};
+use crate::configuration::{self, PORT, ROUTER_MAC, TIE_BREAKER};
 use crate::shape::Method;
 
 pub(crate) use dataplane_core::testing::{ACK, FIN, SYN};
 
 /// IP protocol numbers.
+const ICMP: u8 = 1;
 const IPIP: u8 = 4;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -39,6 +40,8 @@ pub(crate) enum FrameKind {
     ArpClaim { address: Ipv4Addr },
     /// An ARP reply for the ATM's own address, which carries a message to other ATMs.
     Beacon,
+    /// An echo request with a beacon, which the tie-breaker is to carry to the address `to`.
+    RoutedBeacon { to: Ipv4Addr },
     /// A client's packet, in the form that its server's forwarding method requires.
     Forwarded { server: u8, segment: Segment },
     /// A client's packet that no server would accept.
@@ -107,6 +110,16 @@ pub(crate) fn arp_request(sender: (MacAddr, Ipv4Addr), target: Ipv4Addr) -> Vec<
     frame
 }
 
+/// Returns the frame in which the tie-breaker passes on an IPv4 packet to the MAC address `to`.
+pub(crate) fn route(frame: &[u8], to: MacAddr) -> Vec<u8> {
+    let mut frame = [&to.0[..], &TIE_BREAKER.0.0, &frame[12..]].concat();
+    // The checksum rises as the TTL falls (RFC 1141).
+    frame[22] -= 1;
+    let (sum, carries) = u16::from_be_bytes([frame[24], frame[25]]).overflowing_add(0x100);
+    frame[24..26].copy_from_slice(&(sum + u16::from(carries)).to_be_bytes());
+    frame
+}
+
 /// Returns true if `frame` is an ARP packet that reaches the host with the MAC address `mac`.
 pub(crate) fn is_arp_for(frame: &[u8], mac: MacAddr) -> bool {
     let is_to = |to: MacAddr| frame.starts_with(&to.0);
@@ -136,6 +149,13 @@ fn classify_arp(arp: &[u8]) -> Option<FrameKind> {
 }
 
 fn classify_ip(to: MacAddr, outer: &[u8]) -> Option<FrameKind> {
+    if to == TIE_BREAKER.0
+        && *outer.get(9)? == ICMP
+        && !configuration::is_virtual(address(outer, 12)?)
+    {
+        let to = address(outer, 16)?;
+        return Some(FrameKind::RoutedBeacon { to });
+    }
     // The reply to a probe goes to an ATM too.
     if let Some(atm) = configuration::atm_of(to)
         && !(configuration::is_virtual(address(outer, 12)?)

@@ -12,11 +12,12 @@ pub(crate) const PINS: &str = "scheduler=auto,pings=yes,busy=no";
 
 const SHAPES: [&str; 6] = ["pair", "two-networks", "two-owners", "nat", "bgp", "ecmp"];
 
-const KINDS: [Kind; 27] = [
+const KINDS: [Kind; 28] = [
     Kind::Crash,
     Kind::Stop,
     Kind::StalledEngine,
     Kind::Partition,
+    Kind::IsolatedPorts,
     Kind::OneWay,
     Kind::NoNewConnections,
     Kind::LinkDown,

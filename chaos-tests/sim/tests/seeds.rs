@@ -20,6 +20,23 @@ fn promises_hold_for_a_pair() {
 }
 
 #[test]
+fn a_pair_on_isolated_ports_has_one_owner() {
+    let shape = "pair,pace=serial,faults=isolated-ports";
+    check(shape, 1, 6000, &[("alone_ms", 1000)]);
+}
+
+/// On the second interface, each ATM is the other's only neighbour.
+#[test]
+fn isolated_ports_are_not_taken_for_dead_links() {
+    let run = "run --shape pair --seed 5 --ms 9000 --schedule tests/isolated_ports.json --verbose";
+    let output = sim(run);
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{log}");
+    assert!(log.contains("serving alone"), "{log}");
+    assert!(!log.contains("link-silent"), "{log}");
+}
+
+#[test]
 fn promises_hold_for_a_pair_with_node_leases() {
     let shape = "two-owners,faults=crash+partition+switchover";
     check(shape, 1, 6000, &[("holders", 2), ("alone_ms", 1)]);

@@ -14,7 +14,7 @@ use super::handle::{Lab, Owned, tail};
 use super::netns;
 use super::network;
 use super::place::{Segment, has_ipv6};
-use super::plan::{Plan, Router, Surroundings, atmd_toml};
+use super::plan::{GATEWAY_NAME, Plan, Router, Surroundings, atmd_toml};
 use super::privileges::{Privileges, Unavailable, available, tool};
 use super::process::{Condition, Identity};
 use super::record::{HostRecord, PortKind, RECORD_FILE, Record, boot_id, reserve_prefix};
@@ -47,6 +47,7 @@ pub struct Builder {
     routing: Option<RoutingDaemon>,
     rogue: bool,
     gateway: Option<Segment>,
+    gateway_routes: bool,
     further: Vec<String>,
     names: Vec<(String, String)>,
     switch: Option<u64>,
@@ -67,6 +68,7 @@ impl Default for Builder {
             routing: None,
             rogue: false,
             gateway: None,
+            gateway_routes: false,
             further: Vec::new(),
             names: Vec::new(),
             switch: None,
@@ -145,6 +147,12 @@ impl Builder {
     /// networks, or [`Segment::Uplink`], which adds an interface to each ATM.
     pub fn gateway_on(mut self, segment: Segment) -> Self {
         self.gateway = Some(segment);
+        self
+    }
+
+    /// Makes the host `gateway` forward packets between the hosts of its network.
+    pub fn gateway_routes(mut self) -> Self {
+        self.gateway_routes = true;
         self
     }
 
@@ -352,7 +360,7 @@ impl Builder {
                 for (path, value) in SYSCTLS {
                     set(path, value)?;
                 }
-                if host.place.router {
+                if host.place.router || (self.gateway_routes && host.name == GATEWAY_NAME) {
                     set("/proc/sys/net/ipv4/ip_forward", "1")?;
                     if has_ipv6() {
                         set("/proc/sys/net/ipv6/conf/all/forwarding", "1")?;

@@ -11,11 +11,11 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
-use super::host::shell;
+use super::host::{HostFault, shell};
 use super::inject::{Impact, Inject, Injection, Undo};
 use crate::cluster::ClusterError;
 use crate::injectors::StandIn;
-use crate::lab::{LINES_PORT, PEER_PORT, format_mac};
+use crate::lab::{GATEWAY_NAME, LINES_PORT, PEER_PORT, format_mac};
 use crate::observer::PROBER_MAC;
 use crate::worker::Worker;
 
@@ -36,6 +36,8 @@ pub enum GrayFault {
     },
     /// One interface loses its carrier.
     PortDown { interface: usize },
+    /// No frame passes between the host and the other ATMs, and the gateway forwards no packet.
+    UnroutedPartition,
     /// The host's firewall drops VRRP and all packets to its Peer port. Outgoing calls still work.
     PeerPortClosed,
     /// The host's firewall drops VRRP and new connections to its Peer port, but not open ones.
@@ -66,6 +68,7 @@ impl Inject for GrayFault {
         let name = match self {
             Self::SilentPort { .. } => "silent-port",
             Self::PortDown { .. } => "port-down",
+            Self::UnroutedPartition => "unrouted-partition",
             Self::PeerPortClosed => "peer-port-closed",
             Self::StatefulFirewall => "stateful-firewall",
             Self::NoNewConnections => "no-new-connections",
@@ -98,6 +101,11 @@ impl Inject for GrayFault {
                 undo.push(move |nemesis| Ok(nemesis.lab().set_carrier_of(&name, &healed, true)?));
                 Ok(lab.set_carrier_of(host, &interface, false)?)
             }),
+            Self::UnroutedPartition => {
+                let gateway = [GATEWAY_NAME.to_owned()];
+                add_firewall_to(injection, &gateway, &["forward"], "drop", undo)?;
+                HostFault::PeersCut.begin(injection, undo)
+            }
             Self::PeerPortClosed => close_peer_port(injection, "", undo),
             Self::StatefulFirewall => close_peer_port(injection, SYN, undo),
             Self::NoNewConnections => add_firewall(
@@ -235,11 +243,21 @@ fn add_firewall(
     rules: &str,
     undo: &mut Undo,
 ) -> Result<(), ClusterError> {
+    add_firewall_to(injection, injection.hosts(0), hooks, rules, undo)
+}
+
+fn add_firewall_to(
+    injection: &Injection<'_>,
+    hosts: &[String],
+    hooks: &[&str],
+    rules: &str,
+    undo: &mut Undo,
+) -> Result<(), ClusterError> {
     let table = format!("table inet site_{}", injection.name);
     let chain = |hook| format!("chain {hook} {{ type filter hook {hook} priority 0; {rules}; }};");
     let chains: String = hooks.iter().map(chain).collect();
     let add = format!("nft '{table} {{ {chains} }}'");
-    for host in injection.hosts(0) {
+    for host in hosts {
         let (name, delete) = (host.clone(), format!("nft '{table}; delete {table}'"));
         undo.push(move |nemesis| shell(nemesis, &name, &delete));
         shell(injection.nemesis, host, &add)?;

@@ -122,9 +122,16 @@ pub static FAULTS: &[FaultKind] = &[
         Fault::Host(HostFault::Mute)
     })
     .isolating(),
-    kind("partition", "the other ATMs are unreachable", |_| {
+    kind("partition", "no frame reaches the other ATMs", |_| {
         Fault::CUT_PEERS
     }),
+    kind(
+        "unrouted-partition",
+        "the same, and the gateway does not route",
+        |_| Fault::Gray(GrayFault::UnroutedPartition),
+    )
+    .on(&[On::Active])
+    .only_if(Shape::has_gateway),
     kind(
         "peer-port-closed",
         "a firewall drops incoming calls and VRRP",

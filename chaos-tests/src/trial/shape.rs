@@ -277,7 +277,7 @@ impl Shape {
             Topology { .. } => 1,
         });
         match self.topology.gateway {
-            Some(segment) => builder.gateway_on(segment),
+            Some(segment) => builder.gateway_on(segment).gateway_routes(),
             None => builder,
         }
     }

@@ -6,8 +6,8 @@
 //! within a call whose `now` is before the lease's deadline.
 //!
 //! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), report
-//! its role to the cluster ([`broadcast`]), [`ping`] another ATM from its own address, and pass
-//! packets to one ([`relay`]).
+//! its role to the cluster ([`broadcast`], [`route_beacon`]), [`ping`] another ATM from its own
+//! address, and pass packets to one ([`relay`]).
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -280,6 +280,21 @@ pub(crate) fn broadcast<S: Sink>(
     let request = beacon.frame(interface.mac, interface.address, target);
     out.transmit(iface, &request, &[]);
     counters.count_event(Event::ArpRequest);
+}
+
+/// Sends `beacon` to the MAC address of a `router`, as an IP packet for another `atm`. Like
+/// [`solicit`], this needs no lease. Does nothing if the interface has no address of that family.
+pub(crate) fn route_beacon<S: Sink>(
+    iface: IfaceId,
+    interface: &Interface,
+    beacon: &MemberBeacon,
+    (router, atm): (MacAddr, IpAddr),
+    out: &mut S,
+) {
+    let build = |own| beacon.routed_frame((interface.mac, own), (router, atm));
+    if let Some(frame) = interface.addresses().find_map(build) {
+        out.relay(iface, &frame, &[]);
+    }
 }
 
 /// A sink that forwards all output except IP packets for [`UNRESOLVED`] next hops. The caller

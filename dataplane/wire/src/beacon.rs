@@ -27,18 +27,37 @@
 //! | 1 | 1 if it is ready to serve, and otherwise 0 |
 //! | 8 | a timestamp, which has a meaning only for the sender |
 //! | 8 | the timestamp of the other ATM's beacon that this one acknowledges, or 0 |
+//!
+//! The same bytes are the data of the ICMP echo request that a router carries to another ATM
+//! (ADR-0060).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU64;
 
 use crate::MacAddr;
 use crate::arp::{self, Arp, Operation};
+use crate::checksum::Sum;
+use crate::ethernet::{self, Ethernet};
+use crate::icmp::{self, ECHO_REQUEST, V6_ECHO_REQUEST};
+use crate::ip::Ip;
+use crate::ipv4::{self, Ipv4Header};
+use crate::ipv6::{self, Ipv6Header};
 
 /// The maximum number of VIPs per beacon. A full beacon fits an MTU of 576 bytes.
 pub const VIPS_MAX: usize = 32;
 
 const MAGIC: [u8; 4] = *b"ATM1";
 const MEMBER_MAGIC: [u8; 4] = *b"ATM2";
+
+/// The length of an echo request with a [`MemberBeacon`], without the IP header.
+const ECHO_LEN: u16 = 66;
+
+/// The TTL of a routed beacon. After one router it is one less, which a sender that is further away
+/// cannot achieve (RFC 5082 §3).
+const TTL: u8 = u8::MAX;
+
+/// The class CS6, for network control (RFC 4594 §3.2), so that a busy router prefers the beacon.
+const TOS: u8 = 0xc0;
 
 /// A dummy target address for ARP requests that only carry a beacon (RFC 7600 §4.8).
 pub const NOBODY: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
@@ -121,7 +140,34 @@ pub struct MemberBeacon {
 impl MemberBeacon {
     /// Parses the bytes after an ARP packet. Returns `None` unless they form a complete beacon.
     pub fn parse(packet: &[u8]) -> Option<Self> {
-        let rest = packet.get(arp::PACKET_LEN..)?.strip_prefix(&MEMBER_MAGIC)?;
+        Self::parse_data(packet.get(arp::PACKET_LEN..)?)
+    }
+
+    /// Parses an unvalidated IP packet. Returns `None` unless it is an intact echo request with a
+    /// beacon, and has passed at most one router.
+    #[inline]
+    pub fn parse_routed(packet: &[u8]) -> Option<Self> {
+        // Most packets are not worth parsing. These bytes are the protocol in each version.
+        if packet.get(9) != Some(&ipv4::ICMP) && packet.get(6) != Some(&ipv6::ICMPV6) {
+            return None;
+        }
+        let packet = Ip::parse(packet).ok()?;
+        let (protocol, kind, sum) = match &packet {
+            Ip::V4(_) => (ipv4::ICMP, ECHO_REQUEST, Sum::default()),
+            Ip::V6(v6) => (ipv6::ICMPV6, V6_ECHO_REQUEST, v6.pseudo_header(ECHO_LEN)),
+        };
+        let echo = packet.payload();
+        let is_valid = packet.protocol() == protocol
+            && packet.ttl() >= TTL - 1
+            && !packet.is_fragment()
+            && echo.len() == usize::from(ECHO_LEN)
+            && echo.starts_with(&[kind, 0])
+            && sum.bytes(echo).finish() == 0;
+        Self::parse_data(echo.get(icmp::HEADER_LEN..).filter(|_| is_valid)?)
+    }
+
+    fn parse_data(data: &[u8]) -> Option<Self> {
+        let rest = data.strip_prefix(&MEMBER_MAGIC)?;
         let (rank, rest) = rest.split_first_chunk()?;
         let (node, rest) = rest.split_first_chunk()?;
         let (epoch, rest) = rest.split_first_chunk()?;
@@ -150,6 +196,62 @@ impl MemberBeacon {
             target,
         };
         let mut frame = request.frame(MacAddr::BROADCAST).to_vec();
+        self.append_to(&mut frame);
+        frame
+    }
+
+    /// Builds an echo request with this beacon, which the `router` is to carry to the ATM at `to`.
+    /// Returns `None` if the two IP addresses are of different versions.
+    pub fn routed_frame(
+        &self,
+        (mac, from): (MacAddr, IpAddr),
+        (router, to): (MacAddr, IpAddr),
+    ) -> Option<Vec<u8>> {
+        let (ethertype, header, kind, sum) = match (from, to) {
+            (IpAddr::V4(source), IpAddr::V4(destination)) => {
+                let ip = Ipv4Header {
+                    tos: TOS,
+                    total_len: 20 + ECHO_LEN,
+                    identification: 0,
+                    dont_fragment: true,
+                    ttl: TTL,
+                    protocol: ipv4::ICMP,
+                    source,
+                    destination,
+                };
+                let sum = Sum::default();
+                (ethernet::IPV4, ip.bytes().to_vec(), ECHO_REQUEST, sum)
+            }
+            (IpAddr::V6(source), IpAddr::V6(destination)) => {
+                let ip = Ipv6Header {
+                    traffic_class: TOS,
+                    payload_len: ECHO_LEN,
+                    next_header: ipv6::ICMPV6,
+                    hop_limit: TTL,
+                    source,
+                    destination,
+                };
+                let sum = ip.pseudo_header();
+                (ethernet::IPV6, ip.bytes().to_vec(), V6_ECHO_REQUEST, sum)
+            }
+            (IpAddr::V4(_) | IpAddr::V6(_), _) => return None,
+        };
+        // One identifier needs only one entry in a stateful firewall. The sequence number must
+        // differ from the last one, or such a firewall may take the request for a duplicate.
+        let [.., high, low] = (self.timestamp >> 20).to_be_bytes();
+        let mut echo = vec![kind, 0, 0, 0, b'A', b'T', high, low];
+        self.append_to(&mut echo);
+        let checksum = sum.bytes(&echo).finish();
+        echo[2..4].copy_from_slice(&checksum.to_be_bytes());
+        let link = Ethernet {
+            destination: router,
+            source: mac,
+            ethertype,
+        };
+        Some([&link.bytes()[..], &header, &echo].concat())
+    }
+
+    fn append_to(&self, frame: &mut Vec<u8>) {
         frame.extend(MEMBER_MAGIC);
         frame.extend(self.rank.0);
         frame.extend(self.node.to_be_bytes());
@@ -158,6 +260,5 @@ impl MemberBeacon {
         frame.extend([self.role, u8::from(self.is_ready)]);
         frame.extend(self.timestamp.to_be_bytes());
         frame.extend(self.acknowledges.map_or(0, NonZeroU64::get).to_be_bytes());
-        frame
     }
 }

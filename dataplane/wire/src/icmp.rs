@@ -23,7 +23,7 @@ const V6_DESTINATION_UNREACHABLE: u8 = 1;
 const V6_PORT_UNREACHABLE: u8 = 4;
 const V6_PACKET_TOO_BIG: u8 = 2;
 const V6_TIME_EXCEEDED: u8 = 3;
-const V6_ECHO_REQUEST: u8 = 128;
+pub(crate) const V6_ECHO_REQUEST: u8 = 128;
 const V6_ECHO_REPLY: u8 = 129;
 /// ICMPv6 types below this are errors (RFC 4443 §2.1).
 const V6_FIRST_INFORMATIONAL: u8 = 128;

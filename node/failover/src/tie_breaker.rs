@@ -557,7 +557,28 @@ impl TieBreakerRules {
             announces_vips: is_contested && lease.held(now).is_some(),
             accepts_substitute: self.is_long_alone(lease),
             needs_own_frame: false,
+            is_routed: self.is_routed(lease, role, now),
         })
+    }
+
+    /// Returns true if a beacon must also go through the tie-breaker (rule 16). ATMs that are in
+    /// touch have no need for that, and spare the router their packets.
+    fn is_routed(&self, lease: &LeaseRules, role: Role, now: Instant) -> bool {
+        match role {
+            Role::Serves => !planted::is(Bug::RenewalNotRouted),
+            Role::Wants => true,
+            Role::Standby | Role::Leads => {
+                let contact = lease.member_contact();
+                contact.is_none_or(|at| at + self.lease <= now) || self.is_challenged(lease, now)
+            }
+        }
+    }
+
+    /// Returns true if another ATM has lately wanted to take over, or served without a majority.
+    fn is_challenged(&self, lease: &LeaseRules, now: Instant) -> bool {
+        let is_recent = |at: Instant| now < at + self.wait();
+        self.candidate_heard_at.is_some_and(is_recent)
+            || lease.renewals().any(|(_, it)| is_recent(it.at))
     }
 
     /// Returns true if this ATM of a pair has renewed its lease long after the last sign of the
@@ -609,9 +630,6 @@ impl TieBreakerRules {
     fn request_due(&self, lease: &LeaseRules, now: Instant) -> Option<Instant> {
         self.seen.tie_breaker?;
         let is_recent = |at: Instant| now < at + self.wait();
-        // A leader must send beacons to keep a disconnected ATM from taking over.
-        let is_challenged = self.candidate_heard_at.is_some_and(is_recent)
-            || lease.renewals().any(|(_, it)| is_recent(it.at));
         let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
         // A tie-breaker that has left requests unanswered may limit their rate.
         let may_hurry = self.missed_at <= self.quiet_since(lease, now);
@@ -624,7 +642,8 @@ impl TieBreakerRules {
         } else if (is_needed && !self.requests.is_lossless())
             // Another ATM that runs must get many chances to hear a renewal.
             || (renews && is_recent(self.last_sign_of_peer(lease)))
-            || (leads && is_challenged)
+            // A leader must send beacons to keep a disconnected ATM from taking over.
+            || (leads && self.is_challenged(lease, now))
             || self.requests.is_in_doubt()
             // This ATM must notice the loss of the tie-breaker before the other's lease ends.
             || self.recent_renewal(now).is_some()

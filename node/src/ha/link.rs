@@ -173,18 +173,19 @@ impl Driver {
         }
     }
 
-    /// Adds the latest beacons to `hearing`. Returns true if any has arrived since the start.
+    /// Adds the latest broadcasts to `hearing`. Returns true if any has arrived since the start.
+    /// Routed beacons do not count, because ATMs that are in touch send none to test that path.
     fn listen(&self, hearing: &mut Hearing) -> bool {
         let (node, members) = (&self.node, membership(&self.node.raft));
         let (heard, now) = (self.dataplane.engine().heard(), node.clock.now());
-        let beacons = &heard.borrow().beacons;
+        let beacons = &heard.borrow().broadcasts;
         hearing.clear(|id| {
             // Just after the start, Raft has not published its members yet.
             let has_left = members.nodes().count() > 0 && members.get_node(&id.0).is_none();
             has_left
                 || beacons
                     .get(&id)
-                    .is_some_and(|(_, at)| now < *at + BEACON_VALIDITY)
+                    .is_some_and(|at| now < *at + BEACON_VALIDITY)
         });
         beacons.keys().any(|id| *id != node.id)
     }

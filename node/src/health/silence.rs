@@ -84,13 +84,14 @@ impl SilenceCheck {
     }
 }
 
-/// Returns the node IDs of the ATMs whose beacons have arrived recently.
+/// Returns the node IDs of the ATMs whose broadcasts have arrived recently. An ATM that is heard
+/// only through a router is silent on every link, so its silence says nothing about one of them.
 fn beacon_senders(node: &Node, dataplane: &Dataplane) -> Vec<u64> {
     let (heard, now) = (dataplane.engine().heard(), node.clock.now());
-    let beacons = &heard.borrow().beacons;
-    let recent = beacons
+    let broadcasts = &heard.borrow().broadcasts;
+    let recent = broadcasts
         .iter()
-        .filter(|(_, (_, at))| now < *at + BEACON_VALIDITY);
+        .filter(|(_, at)| now < **at + BEACON_VALIDITY);
     recent.map(|(id, _)| id.0).collect()
 }
 

@@ -57,6 +57,7 @@ pub(crate) enum Kind {
     ReceiveOnly,
     Lossy,
     Split,
+    IsolatedPorts,
     TunnelsDropped,
     UplinkSessionLost,
     /// The tie-breaker stops replying to some or all ATMs.
@@ -121,6 +122,7 @@ impl Kind {
             Hold,
             NoNewConnections,
             Split,
+            IsolatedPorts,
             Transfer,
             Election,
             Switchover,
@@ -135,7 +137,7 @@ impl Kind {
             (&[Leaves], shape.atms > 2 && !shape.has_tie_breaker),
             (&[PortDown2, SilentPort2], uses_inside),
             (
-                &[DeadGateway, SlowGateway, ArpLimited],
+                &[DeadGateway, SlowGateway, ArpLimited, IsolatedPorts],
                 shape.has_tie_breaker,
             ),
             (&[ArpCached, ShortArp, ForeignHost], is_probed),
@@ -226,6 +228,7 @@ impl Kind {
             Self::ReceiveOnly => link(Some(0), LinkFault::Mute),
             Self::Lossy => link(Some(0), LinkFault::Lossy),
             Self::Split => Fault::Split { atm },
+            Self::IsolatedPorts => Fault::IsolatedPorts { atm },
             Self::TunnelsDropped => Fault::NoTunnels { atm },
             Self::UplinkSessionLost => Fault::NoUplink { atm },
             Self::DeadGateway => Fault::TieBreakerDown { atms: dice.atms() },

@@ -197,10 +197,17 @@ impl InjectedFaults {
 
     /// Returns true if frames from one ATM can reach another on an interface.
     pub(super) fn passes(&self, from: usize, to: usize, iface: usize) -> bool {
+        let is_isolated =
+            |atm| self.has(Fault::Split { atm }) || self.has(Fault::IsolatedPorts { atm });
         !(self.has_link_fault(from, iface, &STOP_SENDING)
             || self.has_link_fault(to, iface, &STOP_RECEIVING)
-            || self.has(Fault::Split { atm: from })
-            || self.has(Fault::Split { atm: to }))
+            || [from, to].into_iter().any(is_isolated))
+    }
+
+    /// Returns true if the tie-breaker carries packets between two ATMs.
+    pub(super) fn routes(&self, a: usize, b: usize) -> bool {
+        let is_served = |atm| self.reaches_tie_breaker(atm) && !self.has(Fault::Split { atm });
+        is_served(a) && is_served(b) && !self.has(Fault::ShortArp)
     }
 
     /// Returns true if frames pass between two ATMs, in both directions.

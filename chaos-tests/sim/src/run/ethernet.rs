@@ -26,7 +26,7 @@ const ARP_FRAME_BYTES: usize = 42;
 
 #[derive(Default)]
 pub(super) struct Ethernet {
-    /// The tie-breaker's replies in flight, as (arrival time, ATM, frame).
+    /// The tie-breaker's replies and routed packets in flight, as (arrival time, ATM, frame).
     late_replies: Vec<(u64, usize, Vec<u8>)>,
     /// The time of the tie-breaker's last reply to each ATM.
     replied_ms: BTreeMap<usize, u64>,
@@ -46,7 +46,9 @@ impl World<'_> {
                 let kind = frames::classify(&frame);
                 let needs_lease = match kind {
                     FrameKind::ArpRequest { .. } | FrameKind::Relayed { .. } => false,
-                    FrameKind::Beacon => !self.cluster.shape.has_tie_breaker,
+                    FrameKind::Beacon | FrameKind::RoutedBeacon { .. } => {
+                        !self.cluster.shape.has_tie_breaker
+                    }
                     FrameKind::ArpClaim { address } => {
                         claimed.insert((iface, address));
                         true
@@ -96,6 +98,7 @@ impl World<'_> {
             FrameKind::ArpRequest { target, sender } => {
                 self.reply_to_arp(atm, iface, target, sender)
             }
+            FrameKind::RoutedBeacon { to } => self.route_as_tie_breaker(atm, to, frame),
             FrameKind::ArpClaim { address } => self.router.learn(address, atm),
             FrameKind::Forwarded { server, segment } => self.reach_server(atm, server, segment),
             FrameKind::Reply { client, host } => self.reply_to(client, host),
@@ -225,16 +228,35 @@ impl World<'_> {
         }
     }
 
-    fn reply_as_tie_breaker(&mut self, atm: usize, reply: Vec<u8>) {
-        let now_ms = self.cluster.now_ms;
-        let (mut delay, mut interval) = (0, 0);
-        for fault in self.cluster.faults.iter() {
-            if let Fault::SlowTieBreaker { delay_ms } = fault {
-                delay = delay.max(delay_ms);
-            } else if let Fault::LimitedArp { interval_ms } = fault {
-                interval = interval.max(interval_ms);
-            }
+    /// Passes on a packet of `atm`. It takes up to twice as long as a reply, so it may arrive after
+    /// the reply to a later request, and after a later packet.
+    fn route_as_tie_breaker(&mut self, atm: usize, address: Ipv4Addr, frame: &[u8]) {
+        let to = (0..self.cluster.atms.len()).find(|it| configuration::atm(*it, 0) == address);
+        if let Some(to) = to.filter(|to| self.cluster.faults.routes(atm, *to)) {
+            let longest = 2 * self.tie_breaker_delay_ms() + 2;
+            let at = self.cluster.now_ms + self.rng.random_range(0..=longest);
+            let frame = frames::route(frame, configuration::atm_mac(to));
+            self.ethernet.late_replies.push((at, to, frame));
         }
+    }
+
+    fn tie_breaker_delay_ms(&self) -> u64 {
+        self.cluster.faults.largest(|fault| {
+            let Fault::SlowTieBreaker { delay_ms } = fault else {
+                return None;
+            };
+            Some(delay_ms)
+        })
+    }
+
+    fn reply_as_tie_breaker(&mut self, atm: usize, reply: Vec<u8>) {
+        let (now_ms, delay) = (self.cluster.now_ms, self.tie_breaker_delay_ms());
+        let interval = self.cluster.faults.largest(|fault| {
+            let Fault::LimitedArp { interval_ms } = fault else {
+                return None;
+            };
+            Some(interval_ms)
+        });
         let last_ms = self.ethernet.replied_ms.get(&atm).copied().unwrap_or(0);
         if self.cluster.faults.reaches_tie_breaker(atm) && last_ms + interval <= now_ms {
             self.ethernet.replied_ms.insert(atm, now_ms);

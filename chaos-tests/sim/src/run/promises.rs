@@ -1,8 +1,9 @@
 //! Checks the promises for ATMs with a tie-breaker (ADR-0031).
 //!
 //! These promises have conditions, and this module states them exactly:
-//! - Two ATMs serve only if beacons are lost, or if a sole voter whose tie-breaker has failed is
-//!   cut off. One stops within a heartbeat of hearing the other.
+//! - Two ATMs serve only if beacons are lost both on the link and through the tie-breaker, or if a
+//!   sole voter whose tie-breaker has failed is cut off. One stops within a heartbeat of hearing
+//!   the other.
 //! - A connection is lost only if a single ATM could know it, and that ATM's process has ended or
 //!   another has served since. In a larger cluster, an ATM that goes alone may also lack some.
 //! - Reads are linearizable unless an ATM is alone. Its version may be old, or not committed.
@@ -120,10 +121,16 @@ impl Promises {
                     }
             ) || !cluster.is_pair() && matches!(fault, Fault::StalledEngine { .. })
         };
-        let is_split = cluster.faults.any(loses_beacons) || held.iter().any(is_unchecked);
+        let is_unrouted = |fault| {
+            matches!(fault, Fault::IsolatedPorts { atm }
+                if (0..cluster.atms.len()).any(|other| !cluster.faults.routes(atm, other)))
+        };
+        let is_split = cluster.faults.any(loses_beacons)
+            || cluster.faults.any(is_unrouted)
+            || held.iter().any(is_unchecked);
         let are_deaf = match held {
             [a, b, ..] => {
-                !cluster.faults.are_connected(a.atm, b.atm)
+                !(cluster.faults.are_connected(a.atm, b.atm) || cluster.faults.routes(a.atm, b.atm))
                     || cluster.faults.is_stalled(a.atm)
                     || cluster.faults.is_stalled(b.atm)
             }

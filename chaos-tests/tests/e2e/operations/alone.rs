@@ -119,7 +119,7 @@ slow_tests! {
 fn a_pair_reunites_after_a_forced_removal(is_mutual: bool) {
     require_lab!();
     let (cluster, active, backup) = start();
-    // Both ATMs of a partitioned pair serve (ADR-0031).
+    // This gateway does not route, so both ATMs serve (ADR-0060).
     cluster.waive(Checker::SingleOwner);
     let ongoing = cluster.begin(Fault::CUT_PEERS, &active);
     let sides = [(&backup, &active), (&active, &backup)];

@@ -8,6 +8,7 @@ use chaos_tests::nemesis::Fault;
 use checkers::Checker;
 
 use super::faults::{WATCH, assert_backup_takes_all};
+use crate::common::lacks_ipv6;
 use crate::fixture::{Spec, TestCluster};
 
 fn start() -> Option<TestCluster> {
@@ -75,8 +76,58 @@ fn one_atm_of_a_pair_serves_after_a_cold_start() {
     assert_backup_takes_all(&cluster);
 }
 
-/// A pair cannot prevent this split brain. When it ends, the ATM that stays active must announce
-/// the addresses again, because clients may have switched to the other ATM.
+/// The gateway forwards one IP version, sends redirects and is a stateful firewall. The ATMs'
+/// kernels take nothing from it. The backup must wait, also after a restart, until the other dies.
+fn isolated_ports_are_no_split_brain(forwarding: &str) {
+    let Some(cluster) = start() else {
+        return;
+    };
+    let firewall = |hook: &str, rules: &str| {
+        let chain = format!("chain c {{ type filter hook {hook} priority 0; {rules}; }}");
+        format!("nft 'table inet site {{ {chain}; }}'")
+    };
+    let strict = "sysctl -qw net.ipv4.conf.all.rp_filter=1";
+    let stateful = firewall("forward", "ct state invalid drop");
+    let script = format!("sysctl -qw {forwarding}=1; {strict}; {stateful}");
+    cluster.shell(GATEWAY_NAME, &script);
+    let (active, backup) = cluster.active_and_backup();
+    let no_pings = "icmp type echo-request drop; icmpv6 type echo-request drop";
+    let script = format!("{strict}; {}", firewall("input", no_pings));
+    cluster.shell(&backup, &script);
+
+    let sent = cluster.frames_of(&backup);
+    cluster.inject(Fault::CUT_PEERS, &active);
+    cluster.wait_until_alone(&active);
+    thread::sleep(WATCH);
+    cluster.inject(Fault::KILL, &backup);
+    cluster.inject(Fault::RESTART, &backup);
+    let name = cluster.name_of(&active);
+    cluster.wait_for_status("the beacon", &[&backup], |it| it.heard_active == name);
+    thread::sleep(2 * WATCH);
+    assert_eq!(sent(), []);
+    cluster.assert_floats_on(&active);
+
+    cluster.inject(Fault::KILL, &active);
+    wait_until_active(&cluster, &backup);
+    cluster.assert_floats_on(&backup);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_gateway_that_routes_ipv4_keeps_a_pair_from_splitting() {
+    isolated_ports_are_no_split_brain("net.ipv4.ip_forward");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_gateway_that_routes_ipv6_keeps_a_pair_from_splitting() {
+    if !lacks_ipv6() {
+        isolated_ports_are_no_split_brain("net.ipv6.conf.all.forwarding");
+    }
+}
+
+/// This gateway does not route, so the pair splits. When that ends, the ATM that stays active must
+/// announce the addresses again, because clients may have switched to the other ATM.
 #[test]
 #[ignore = "slow: make test-full"]
 fn of_two_atms_that_both_serve_one_stops_when_they_hear_each_other() {

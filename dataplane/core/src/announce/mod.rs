@@ -240,8 +240,8 @@ impl Announcer {
                         link.destination,
                         now,
                     );
-                    self.tie_breaker
-                        .record_reply(cx.ifaces, sender.into(), frame, now);
+                    let from = (sender.into(), arp.sender_mac);
+                    self.tie_breaker.record_reply(cx.ifaces, from, frame, now);
                 } else {
                     self.tie_breaker.record_beacon(iface, packet, now);
                     let nic = cx.ifaces.get_mut(iface);
@@ -377,8 +377,8 @@ impl Announcer {
             let mac = link.source;
             cx.ifaces
                 .record_reply(speaker.into(), L2Peer { mac, iface }, link.destination, now);
-            self.tie_breaker
-                .record_reply(cx.ifaces, speaker.into(), frame, now);
+            let from = (speaker.into(), neighbour.link.unwrap_or(mac));
+            self.tie_breaker.record_reply(cx.ifaces, from, frame, now);
         } else if concerns_vip {
             let probe = &mut cx.ifaces.get_mut(iface).probe;
             probe.record_requester(speaker.into());

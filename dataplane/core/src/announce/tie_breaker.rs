@@ -42,6 +42,10 @@ const CLAIM_VALIDITY: Duration = Duration::from_secs(1);
 /// While a substitute answers, one request in this many still goes to the tie-breaker.
 const RETRY_EVERY: u32 = 10;
 
+/// The time after a beacon for which an older one that a router has delayed is ignored. It is less
+/// than the sender needs to reboot, which resets its clock, and to wait for a takeover.
+const REORDERING_MAX: Duration = Duration::from_secs(1);
+
 /// The roles, indexed by their number in a beacon.
 const ROLES: [Role; 4] = [Role::Standby, Role::Wants, Role::Serves, Role::Leads];
 
@@ -57,6 +61,8 @@ pub struct LinkReplies {
     pub claim: Option<(IpAddr, MacAddr, Instant)>,
     /// The beacon of each ATM in this cluster, and the time at which it was read.
     pub beacons: BTreeMap<NodeId, (Beacon, Instant)>,
+    /// The ATMs among `beacons` of which a broadcast has arrived, and the time of the last one.
+    pub broadcasts: BTreeMap<NodeId, Instant>,
     /// Whether the latest beacon on the interface of an IPv4 tie-breaker had a frame of its own.
     /// If the request for the tie-breaker arrives too, it comes later.
     pub had_own_frame: Option<bool>,
@@ -70,6 +76,8 @@ pub(crate) struct TieBreaker {
     rank: Option<Rank>,
     /// The tie-breaker of the last request.
     hop: Option<Hop>,
+    /// The tie-breaker that has last replied, and its MAC address.
+    router: Option<(Hop, MacAddr)>,
     /// The neighbour that is asked while the tie-breaker is silent (rule 14).
     substitute: Option<Hop>,
     /// The host that the last request asked, until it replies.
@@ -146,8 +154,8 @@ impl TieBreaker {
         *self.awaited.insert(substitute.unwrap_or(hop))
     }
 
-    /// Broadcasts the beacon on every interface, and queries the tie-breaker at `hop` or its
-    /// substitute.
+    /// Broadcasts the beacon on every interface, sends it through the tie-breaker at `hop` if the
+    /// request says so, and queries that host or its substitute.
     pub(crate) fn ask<S: Sink>(
         &mut self,
         ifaces: &mut Ifaces,
@@ -158,6 +166,9 @@ impl TieBreaker {
         counters: &mut Counters,
     ) {
         let Some(rank) = self.rank else { return };
+        let router = self
+            .router
+            .filter(|(at, _)| request.is_routed && *at == hop);
         let (hop, beacon) = (
             self.choose(ifaces, hop, request.accepts_substitute),
             request.beacon,
@@ -179,6 +190,13 @@ impl TieBreaker {
                 .acknowledges
                 .and_then(|it| NonZeroU64::new(it.as_nanos())),
         };
+        if let Some((Hop { iface, .. }, mac)) = router {
+            // A router may forward only one IP version, and not the one in which it is asked.
+            let nic = ifaces.get(iface);
+            for atm in nic.atms.addresses_of_both_versions() {
+                gate::route_beacon(iface, &nic.interface, &beacon, (mac, atm), out);
+            }
+        }
         for (iface, nic) in ifaces.iter() {
             // Without an address of its own, the interface may share its MAC address with another
             // ATM. A backup's frame would then attract that ATM's traffic.
@@ -209,7 +227,7 @@ impl TieBreaker {
     pub(crate) fn record_reply(
         &mut self,
         ifaces: &Ifaces,
-        address: IpAddr,
+        (address, mac): (IpAddr, MacAddr),
         frame: FrameInfo,
         now: Instant,
     ) {
@@ -219,6 +237,9 @@ impl TieBreaker {
             && frame.link.destination == ifaces.mac(iface)
         {
             self.awaited = None;
+            if from == self.hop && !mac.is_group() {
+                self.router = from.map(|hop| (hop, mac));
+            }
             self.substitute = self.substitute.filter(|_| from != self.hop);
             self.heard.substitute = self.substitute.map(|it| it.address);
             self.heard.reply = Some(now.saturating_sub(frame.waited));
@@ -237,6 +258,23 @@ impl TieBreaker {
             let target = dataplane_wire::arp::addresses(packet).map(|(_, target)| target);
             self.heard.had_own_frame = Some(target == Some(NOBODY));
         }
+        self.heard.broadcasts.insert(NodeId(found.node), now);
+        self.keep_beacon(found, now);
+    }
+
+    /// Records a beacon that came through a router, if it is from this cluster and is neither a
+    /// copy of the sender's last beacon nor older (rule 16).
+    pub(crate) fn record_routed(&mut self, found: MemberBeacon, now: Instant) {
+        let last = self.heard.beacons.get(&NodeId(found.node));
+        let is_late = last.is_some_and(|(last, at)| {
+            found.timestamp <= last.sent.as_nanos() && now < *at + REORDERING_MAX
+        });
+        if Some(found.rank) == self.rank && !is_late {
+            self.keep_beacon(found, now);
+        }
+    }
+
+    fn keep_beacon(&mut self, found: MemberBeacon, now: Instant) {
         let beacon = Beacon {
             node: NodeId(found.node),
             // A newer version may send an unknown role. Assume that such a sender may hold a lease.
@@ -253,6 +291,7 @@ impl TieBreaker {
             && let Some((&oldest, _)) = beacons.iter().min_by_key(|(_, (_, at))| *at)
         {
             beacons.remove(&oldest);
+            self.heard.broadcasts.remove(&oldest);
         }
         self.has_news = true;
     }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::ip::Ip;
 use dataplane_wire::{ipv4, ipv6, nd, ping};
@@ -262,6 +263,14 @@ impl Forwarder {
         let for_vip =
             destination.is_some_and(|destination| pipeline.routing.table.is_vip(destination));
         let to_us = link.destination == pipeline.routing.ifaces.mac(iface);
+        // This comes first, because the sender may also be a `nat` server.
+        if to_us
+            && !for_vip
+            && let Some(beacon) = MemberBeacon::parse_routed(packet)
+        {
+            self.announcer.tie_breaker.record_routed(beacon, now);
+            return Verdict::Host;
+        }
         if to_us
             && pipeline.routing.table.may_be_reverse(source, packet)
             && let Ok(mut packet) = Ip::parse_mut(packet)

@@ -29,6 +29,8 @@ const MACS_MAX: usize = 8;
 pub struct OtherAtms {
     /// The ATMs' addresses on this interface's network, as configured or as each ATM reports them.
     pub here: Vec<IpAddr>,
+    /// For each ATM in `here` that has one, its address of the other IP version on this network.
+    pub twins: Vec<IpAddr>,
     /// Set if some ATM has no known address on this network, so its MAC address cannot be resolved.
     pub elsewhere: bool,
     /// The address of the active ATM, if it is listed in `here`.
@@ -102,6 +104,8 @@ impl OtherAtms {
             let is_active = active.is_some_and(|leader_epoch| leader_epoch.name == name);
             if let Some(address) = addresses.find(|address| is_here(*address)) {
                 others.here.push(address);
+                let is_twin = |it: &IpAddr| it.is_ipv4() != address.is_ipv4() && is_here(*it);
+                others.twins.extend(addresses.find(is_twin));
                 by_name.insert(name, address);
                 if is_active {
                     others.active = Some(address);
@@ -229,6 +233,14 @@ impl AtmNeighbours {
         self.config.as_ref().map_or(&[], |config| &config.here)
     }
 
+    /// Returns one address of each other ATM in each IP version that it has on this network.
+    pub(crate) fn addresses_of_both_versions(&self) -> impl Iterator<Item = IpAddr> {
+        let config = self.config.iter();
+        config
+            .flat_map(|it| it.here.iter().chain(&it.twins))
+            .copied()
+    }
+
     /// Returns those of the IPv4 [addresses](Self::addresses) whose MAC address is known.
     pub(crate) fn resolved_ipv4(&self) -> impl Iterator<Item = (MacAddr, Ipv4Addr)> {
         self.addresses()
@@ -286,6 +298,7 @@ mod tests {
         let others = OtherAtms {
             owners: Default::default(),
             here,
+            twins: Vec::new(),
             elsewhere,
             active,
         };
@@ -380,6 +393,7 @@ mod tests {
         let others = OtherAtms {
             owners: Default::default(),
             here: vec![B],
+            twins: Vec::new(),
             elsewhere: false,
             active: Some(B),
         };
@@ -408,6 +422,7 @@ mod tests {
         let mut expected = OtherAtms {
             owners: Default::default(),
             here: vec![A, B],
+            twins: Vec::new(),
             elsewhere: false,
             active: None,
         };

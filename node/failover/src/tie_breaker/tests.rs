@@ -49,6 +49,10 @@ struct Atm {
     /// True if another host on the link would answer in place of the tie-breaker.
     has_neighbour: bool,
     hears_beacons: bool,
+    /// True if the beacons that are sent through the tie-breaker arrive.
+    hears_routed: bool,
+    /// The number of beacons that it has sent through the tie-breaker.
+    routed: usize,
     /// The arrival time of a reply that has not been read.
     reply: Option<Instant>,
     beacons: Vec<Beacon>,
@@ -90,6 +94,8 @@ impl Atm {
             probe_tokens: 0,
             has_neighbour: false,
             hears_beacons: true,
+            hears_routed: false,
+            routed: 0,
             reply: None,
             beacons: Vec::new(),
             changes: Vec::new(),
@@ -190,6 +196,14 @@ impl Pair {
         frames.iter().map(within).max().unwrap()
     }
 
+    /// Lets nothing pass between the ATMs, except through the tie-breaker.
+    fn isolate_ports(&mut self) {
+        self.is_connected = false;
+        for atm in &mut self.atms {
+            (atm.hears_beacons, atm.hears_routed) = (false, true);
+        }
+    }
+
     fn tick(&mut self) {
         self.now = self.now + Duration::from_millis(1);
         let now = self.now;
@@ -203,9 +217,14 @@ impl Pair {
                 .response_received(round, id(B), report, at_a);
         }
         for at in [A, B] {
-            let beacon = self.step(at).map(|request| request.beacon);
+            let Some(request) = self.step(at) else {
+                continue;
+            };
+            self.atms[at].routed += usize::from(request.is_routed);
             let other = &mut self.atms[1 - at];
-            other.beacons.extend(beacon.filter(|_| other.hears_beacons));
+            if other.hears_beacons || (other.hears_routed && request.is_routed) {
+                other.beacons.push(request.beacon);
+            }
         }
         let both = self.epochs().iter().all(Option::is_some);
         assert!(self.may_split || !both, "split brain at {now:?}");
@@ -254,6 +273,35 @@ fn the_loss_of_the_backup_leaves_no_gap() {
     pair.pause(B);
     pair.keeps(5000, [Some(1), None]);
     assert!(pair.atms[A].seen.is_forked);
+}
+
+#[test]
+fn atms_that_are_in_touch_send_nothing_through_the_tie_breaker() {
+    let mut pair = Pair::active(&[A, B]);
+    let before = [A, B].map(|at| pair.atms[at].routed);
+    pair.keeps(30_000, [Some(1), None]);
+    assert_eq!([A, B].map(|at| pair.atms[at].routed), before);
+}
+
+#[test]
+fn on_isolated_ports_the_backup_takes_over_only_when_the_active_atm_stops() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.isolate_ports();
+    pair.atms[A].has_neighbour = true;
+    pair.keeps(10_000, [Some(1), None]);
+    // A has had signs of B, so its neighbour cannot stand in for the tie-breaker (rule 14).
+    pair.atms[A].reaches_tie_breaker = false;
+    (pair.atms[A].hears_routed, pair.atms[B].hears_routed) = (false, false);
+    pair.run(1000);
+    assert_eq!(pair.epochs(), [None, Some(3)]);
+}
+
+#[test]
+fn of_two_atms_that_start_on_isolated_ports_one_serves() {
+    let mut pair = Pair::cold(&[A, B]);
+    pair.isolate_ports();
+    pair.run(5000);
+    assert_eq!(pair.epochs().map(|it| it.is_some()), [true, false]);
 }
 
 #[test]

@@ -52,4 +52,7 @@ pub struct Request {
     /// True to also send the beacon in a frame of its own, because the network may answer the
     /// request for an IPv4 tie-breaker without passing it on (rule 15).
     pub needs_own_frame: bool,
+    /// True to also send the beacon through the tie-breaker, as an IP packet for each other ATM
+    /// (rule 16).
+    pub is_routed: bool,
 }

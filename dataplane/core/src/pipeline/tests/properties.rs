@@ -302,6 +302,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                         .iter()
                         .map(|&v4| v4.into())
                         .collect(),
+                    twins: Vec::new(),
                     elsewhere: false,
                     active: active.map(|at| OTHERS[usize::from(at)].into()),
                 };

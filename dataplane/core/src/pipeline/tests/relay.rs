@@ -17,6 +17,7 @@ pub(super) fn others(active: Option<Ipv4Addr>) -> OtherAtms {
     OtherAtms {
         owners: Default::default(),
         here: vec![ACTIVE_ADDRESS.into(), THIRD_ADDRESS.into()],
+        twins: Vec::new(),
         elsewhere: false,
         active: active.map(IpAddr::from),
     }
@@ -238,6 +239,7 @@ fn disagreeing_atms_make_no_loop() {
             let other_atms = OtherAtms {
                 owners: Default::default(),
                 here: others.map(|other| ADDRESSES[other].into()).to_vec(),
+                twins: Vec::new(),
                 elsewhere: false,
                 active: Some(ADDRESSES[active].into()),
             };

@@ -2,6 +2,7 @@
 
 use std::net::Ipv6Addr;
 
+use dataplane_wire::beacon::MemberBeacon;
 use model::ha::beacon::{Beacon, Request, Role};
 use model::ids::NodeId;
 
@@ -38,6 +39,7 @@ fn ask(rig: &mut Rig, tie_breaker: IpAddr, probes_vips: bool) -> Vec<Vec<u8>> {
         announces_vips: false,
         accepts_substitute: false,
         needs_own_frame: false,
+        is_routed: false,
     };
     send(rig, tie_breaker, request)
 }
@@ -61,6 +63,7 @@ fn a_receiver_learns_whether_a_beacon_needs_a_frame_of_its_own() {
         announces_vips: false,
         accepts_substitute: false,
         needs_own_frame: true,
+        is_routed: false,
     };
     let mut sender = member(Rig::backup(), 1, OTHER_ATM);
     let frames = send(&mut sender, GATEWAY.into(), request);
@@ -137,6 +140,114 @@ fn an_ipv6_tie_breaker_is_solicited_after_the_beacon() {
     assert_eq!(hear(&mut rig, &reply).unwrap().reply, Some(rig.now));
 }
 
+/// Returns the copies of [`BEACON`] that an ATM with both IP versions sends through the gateway.
+fn routed_copies(is_routed: bool, has_replied: bool) -> Vec<Vec<u8>> {
+    let global = |last| Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, last);
+    let mut rig = member(Rig::backup(), 1, ATM);
+    rig.forwarder
+        .set_addresses6(IfaceId::FIRST, Some(global(1)), Some(OWN6));
+    rig.set_other_atms(OtherAtms {
+        twins: vec![global(2).into()],
+        ..one_other_atm(PEER, false)
+    });
+    ask(&mut rig, GATEWAY.into(), false);
+    if has_replied {
+        hear(&mut rig, &is_at(GATEWAY, ROUTER)).unwrap();
+    }
+    let request = Request {
+        beacon: BEACON,
+        probes_vips: false,
+        announces_vips: false,
+        accepts_substitute: false,
+        needs_own_frame: false,
+        is_routed,
+    };
+    send(&mut rig, GATEWAY.into(), request);
+    std::mem::take(&mut rig.out.relayed)
+}
+
+/// Returns `frame` as it reaches [`OTHER_ATM`] after so many `routers`.
+fn forwarded(frame: &[u8], routers: u8) -> Vec<u8> {
+    let mut frame = [&OTHER_ATM.0[..], &ROUTER.0, &frame[12..]].concat();
+    if frame[12..14] == [8, 0] {
+        frame[22] -= routers;
+        dataplane_wire::ipv4::seal(&mut frame[14..34]);
+    } else {
+        frame[21] -= routers;
+    }
+    frame
+}
+
+#[test]
+fn a_beacon_goes_through_the_tie_breaker_in_both_ip_versions() {
+    assert!(routed_copies(false, true).is_empty() && routed_copies(true, false).is_empty());
+    let copies = routed_copies(true, true);
+    let types = Vec::from_iter(copies.iter().map(|frame| [frame[12], frame[13]]));
+    assert_eq!(types, [[8, 0], [0x86, 0xdd]]);
+    assert_eq!(copies[0][30..34], PEER.octets());
+    for copy in &copies {
+        assert_eq!(copy[..12], [ROUTER.0, ATM.0].concat());
+        let mut peer = member(Rig::backup(), 1, OTHER_ATM);
+        let heard = hear(&mut peer, &forwarded(copy, 1)).unwrap();
+        assert_eq!(heard.beacons[&NodeId(2)].0, BEACON);
+        assert!(heard.broadcasts.is_empty(), "a deaf ATM stays deaf");
+    }
+}
+
+#[test]
+fn a_routed_beacon_is_ignored_if_it_is_foreign_damaged_or_from_afar() {
+    for copy in routed_copies(true, true) {
+        let frame = forwarded(&copy, 1);
+        assert_eq!(hear(&mut member(Rig::backup(), 2, OTHER_ATM), &frame), None);
+        let mut peer = member(Rig::backup(), 1, OTHER_ATM);
+        assert_eq!(hear(&mut peer, &forwarded(&copy, 2)), None);
+        for len in 0..frame.len() {
+            assert_eq!(hear(&mut peer, &frame[..len]), None);
+        }
+        let echo_at = frame.len() - 66;
+        for at in echo_at..frame.len() {
+            let mut damaged = frame.clone();
+            damaged[at] ^= 1;
+            assert_eq!(hear(&mut peer, &damaged), None, "byte {at}");
+        }
+        // The peer's kernel echoes the beacon. Another identifier keeps the checksum right.
+        let mut reply = frame.clone();
+        let kind = if frame[echo_at] == 8 { 0 } else { 129 };
+        reply[echo_at + 4] += frame[echo_at];
+        reply[echo_at + 4] -= kind;
+        reply[echo_at] = kind;
+        assert_eq!(hear(&mut peer, &reply), None);
+        assert!(hear(&mut peer, &frame).is_some());
+    }
+}
+
+#[test]
+fn a_late_routed_beacon_hides_no_newer_one_but_a_rebooted_sender_is_heard() {
+    let copy = &routed_copies(true, true)[0];
+    let sent_at = |timestamp| {
+        let beacon = MemberBeacon {
+            timestamp,
+            ..MemberBeacon::parse_routed(&copy[14..]).unwrap()
+        };
+        let frame = beacon.routed_frame((ROUTER, ATM_ADDRESS.into()), (OTHER_ATM, PEER.into()));
+        frame.unwrap()
+    };
+    let mut peer = member(Rig::backup(), 1, OTHER_ATM);
+    for (after_ms, timestamp, is_heard) in [
+        (0, 50, true),
+        (0, 50, false),
+        (0, 49, false),
+        (0, 51, true),
+        (999, 1, false),
+        (1, 2, true),
+        (0, 3, true),
+    ] {
+        peer.now = peer.now + Duration::from_millis(after_ms);
+        let heard = hear(&mut peer, &sent_at(timestamp));
+        assert_eq!(heard.is_some(), is_heard, "{timestamp}");
+    }
+}
+
 #[test]
 fn the_active_atm_answers_a_probe_and_reports_no_conflict() {
     let mut backup = member(Rig::backup(), 1, OTHER_ATM);
@@ -206,6 +317,7 @@ fn neighbours_are_asked_in_turn_only_while_the_tie_breaker_is_silent() {
             announces_vips: false,
             accepts_substitute,
             needs_own_frame: false,
+            is_routed: false,
         };
         let (mut asked, mut substitute) = (Vec::new(), None);
         for _ in 0..count {
