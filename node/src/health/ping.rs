@@ -137,7 +137,10 @@ async fn repeat<F: Future>(timeout: Duration, attempt: impl Fn() -> F) -> F::Out
     let attempts = (0..REQUESTS_MAX).map(|number| {
         let (delay, attempt) = (timeout * number / REQUESTS_MAX, attempt());
         Box::pin(async move {
-            tokio::time::sleep(delay).await;
+            // Even a sleep of no time would cost a wakeup.
+            if number > 0 {
+                tokio::time::sleep(delay).await;
+            }
             attempt.await
         })
     });

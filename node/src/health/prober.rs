@@ -31,6 +31,13 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// second that the probe path can send to one port.
 const PENDING_SPACING: Duration = Duration::from_millis(2);
 
+/// This many targets are checked at the same time, so that they share the wakeups of the thread.
+const TOGETHER: usize = 8;
+
+/// A check counts as begun at a multiple of this time after the first one. Otherwise the delay of
+/// each wakeup would let the targets drift apart.
+const GRID: Duration = Duration::from_millis(10);
+
 pub(super) struct CheckResult {
     pub(super) target: CheckTarget,
     pub(super) took: Duration,
@@ -155,7 +162,7 @@ impl Prober {
             stays
         });
         let pending_spread = PENDING_SPACING * u32::try_from(pending.len()).unwrap_or(u32::MAX);
-        for (target, spec) in specs {
+        for (number, (target, spec)) in specs.iter().enumerate() {
             if self.running.contains_key(target) {
                 continue;
             }
@@ -163,7 +170,7 @@ impl Prober {
                 true => spec.frequency.min(pending_spread),
                 false => spec.frequency,
             };
-            let first = phase(spread, &(self.me, target));
+            let first = phase(spread, &(self.me, number / TOGETHER));
             let check = check_forever(
                 self.checks.clone(),
                 Arc::clone(&self.dataplane),
@@ -348,7 +355,8 @@ async fn check_forever(
     if let Some(vip) = spec.vip {
         dataplane.firewall().coverage().wait_for_probes(vip).await;
     }
-    tokio::time::sleep(first).await;
+    let first = tokio::time::Instant::now() + first;
+    tokio::time::sleep_until(first).await;
     let mut schedule = Schedule::default();
     let mut history = History::default();
     let (mut failing_since, mut passes, mut last_pass) = (None, 0_u32, None);
@@ -367,7 +375,8 @@ async fn check_forever(
         } else {
             0
         };
-        let next = begun + schedule.delay(outcome.is_ok(), spec.frequency, spec.fall);
+        let delay = schedule.delay(outcome.is_ok(), spec.frequency, spec.fall);
+        let next = round_down(begun, first) + delay;
         let pass = outcome.as_ref().ok().map(|it| (*it, history.passed_at_vip));
         let is_repeat = std::mem::replace(&mut last_pass, pass) == pass && passes > spec.rise;
         let result = CheckResult {
@@ -387,6 +396,11 @@ async fn check_forever(
             false => tokio::time::sleep_until(next).await,
         }
     }
+}
+
+/// Rounds `time` down to the [`GRID`] that begins at `first`.
+fn round_down(time: tokio::time::Instant, first: tokio::time::Instant) -> tokio::time::Instant {
+    time - Duration::from_nanos_u128((time - first).as_nanos() % GRID.as_nanos())
 }
 
 /// Waits for the next check of a target that passes. It is due at `next`, unless the pace is slow.
@@ -439,6 +453,14 @@ impl Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_late_wakeup_does_not_shift_the_later_checks() {
+        let (first, ms) = (tokio::time::Instant::now(), Duration::from_millis);
+        for (begun, counted) in [(0, 0), (2, 0), (2009, 2000), (2512, 2510)] {
+            assert_eq!(round_down(first + ms(begun), first), first + ms(counted));
+        }
+    }
 
     #[test]
     fn a_failed_check_is_repeated_early() {
