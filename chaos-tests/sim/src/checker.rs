@@ -41,6 +41,8 @@ pub(crate) const LIVENESS: &str = "liveness";
 pub(crate) const FLOATING_ADDRESS: &str = "floating-address";
 /// The active ATM of a pair is interrupted by a fault that does not affect it directly.
 pub(crate) const NO_GAP: &str = "no-gap";
+/// A graceful stop leaves no ATM active, although another could serve (ADR-0059).
+pub(crate) const PLANNED_STOP: &str = "planned-stop";
 /// No ATM serves alone when one could, or one serves alone while another host has the VIP.
 pub(crate) const TAKEOVER: &str = "takeover";
 /// An ATM promotes before another has demoted, or with an old fencing token (ADR-0030).

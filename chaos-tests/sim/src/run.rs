@@ -12,6 +12,7 @@ mod observe;
 mod outages;
 mod promises;
 mod router;
+mod stops;
 mod tables;
 
 use std::cell::RefCell;
@@ -40,6 +41,7 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use router::Router;
 use serde::Serialize;
+use stops::Stops;
 use tables::Tables;
 use turmoil::Sim;
 
@@ -306,6 +308,7 @@ struct World<'a> {
     promises: Promises,
     addresses: Addresses,
     promotions: Promotions,
+    stops: Stops,
     tables: Tables,
     outages: Outages,
     /// The servers that a fault may have taken out of rotation at some time.
@@ -369,6 +372,7 @@ impl<'a> World<'a> {
             promises: Promises::new(shape.atms),
             addresses: Addresses::new(shape),
             promotions: Promotions::default(),
+            stops: Stops::default(),
             tables: Tables::default(),
             outages: Outages::default(),
             changed_servers: BTreeSet::new(),

@@ -61,6 +61,16 @@ fn connections_and_leases_survive_crashes_behind_ecmp() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
+fn stops_are_no_outage_while_other_atms_are_down() {
+    for atms in 3..=5 {
+        let shape =
+            format!("atms={atms},busy=no,pace=overlapping,faults=crash+terminate+terminate");
+        summaries(&format!("run --seeds 4 --ms 10000 --shape {shape}"));
+    }
+}
+
+#[test]
 fn promises_hold_while_the_mode_changes() {
     let shape = "atms=3,tie-breaker=no,hosts=1,part=no,redraw=yes,churn=no,faults=redraw+partition";
     check(shape, 1, 6000, &[("mode_changes", 2)]);

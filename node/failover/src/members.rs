@@ -7,7 +7,8 @@
 //! (ADR-0019).
 //!
 //! Invariants: a member becomes a voter only after it has caught up with the log, and no step
-//! produces a voter set without a reachable majority.
+//! produces a voter set without a reachable majority. A voter may stop only once those that stay
+//! are a majority (ADR-0059).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -49,6 +50,20 @@ pub struct MemberStatus {
     pub caught_up: bool,
     /// Whether the member is shutting down, or has shut down and not started since.
     pub is_stopping: bool,
+    /// Whether the member has responded since the leader learned of the latest stop. `reachable`
+    /// alone is still true just after a crash.
+    pub has_answered: bool,
+}
+
+impl MemberStatus {
+    const fn responds(&self) -> bool {
+        self.reachable && self.has_answered
+    }
+
+    /// Returns true if the member runs, and will keep running.
+    const fn stays(&self) -> bool {
+        self.responds() && !self.is_stopping
+    }
 }
 
 /// The leader's view of the actual and the desired membership.
@@ -67,6 +82,10 @@ pub struct MembershipView {
     pub waiting: BTreeSet<String>,
     /// The waiting ATMs that abandoned their previous data directory because it was damaged.
     pub damaged: BTreeSet<String>,
+    /// Whether the leader is a witness.
+    pub is_witness: bool,
+    /// Whether it is too early to call a member silent that has not answered.
+    pub awaits_answers: bool,
 }
 
 /// The next step of a membership change.
@@ -96,8 +115,8 @@ impl MembershipView {
             [_, ..] if planted::is(Bug::HalfDoneChange) => return MembershipStep::Idle,
             [_, ..] => return MembershipStep::Finish,
         };
-        if let Some(out) = self.stopping_voter(voters) {
-            return self.set_voters(voters.iter().copied().filter(|id| *id != out).collect());
+        if let Some(next) = self.voters_after_stops(voters) {
+            return MembershipStep::SetVoters(next);
         }
         let learners = || self.members.iter().filter(|(id, _)| !voters.contains(id));
         let gone = learners().find(|(id, learner)| self.should_remove(**id, learner));
@@ -131,10 +150,8 @@ impl MembershipView {
         let learning: Vec<_> = learners()
             .filter(|(_, member)| self.is_wanted(member))
             .collect();
-        let is_running = |member: &MemberStatus| member.reachable && !member.is_stopping;
-
         let ready = learning.iter().find(|(_, member)| {
-            is_running(member) && (member.caught_up || planted::is(Bug::PromotedTooEarly))
+            member.stays() && (member.caught_up || planted::is(Bug::PromotedTooEarly))
         });
         if let Some((id, member)) = ready {
             let same = leaving().find(|(_, old)| old.peer_addr.is_same_host(&member.peer_addr));
@@ -178,7 +195,7 @@ impl MembershipView {
             return self.set_voters(voters.iter().copied().filter(|id| id != out).collect());
         }
 
-        if let Some((_, member)) = learning.iter().find(|(_, member)| is_running(member)) {
+        if let Some((_, member)) = learning.iter().find(|(_, member)| member.stays()) {
             return MembershipStep::Wait(format!(
                 "{} is catching up with the log",
                 member.peer_addr.name
@@ -213,18 +230,45 @@ impl MembershipView {
     /// [`next_step`](Self::next_step) will then not promote it.
     #[must_use]
     pub fn may_stop(&self, id: NodeId) -> bool {
-        let is_needed = |voters: &BTreeSet<NodeId>| voters.len() <= 2 && voters.contains(&id);
+        let stays = |member: &MemberStatus| {
+            member.stays() || (planted::is(Bug::SilentVoterCounted) && !member.is_stopping)
+        };
+        let is_needed = |voters: &BTreeSet<NodeId>| {
+            voters.contains(&id) && self.select(voters, stays).len() <= voters.len() / 2
+        };
         let member = self.members.get(&id);
         member.is_some_and(|member| member.is_stopping) && !self.voters.iter().any(is_needed)
     }
 
-    /// In a cluster with two voters, returns the other voter if it is shutting down and the leader
-    /// is not. That voter must still be reachable, or else its stop counts as a crash.
-    fn stopping_voter(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let other = *voters.iter().find(|id| **id != self.me)?;
-        let (me, member) = (self.members.get(&self.me)?, self.members.get(&other)?);
-        let is_pair = voters.len() == 2 && voters.contains(&self.me);
-        (is_pair && member.is_stopping && member.reachable && !me.is_stopping).then_some(other)
+    /// If the announced stops would cost the majority, returns the largest subset of `voters` in
+    /// which those that stay are one. The stopping voters must still respond to commit that change.
+    fn voters_after_stops(&self, voters: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
+        let staying = self.select(voters, MemberStatus::stays);
+        let responding = self.select(voters, MemberStatus::responds);
+        let unknown = self.select(voters, |it| !it.responds() && !it.is_stopping);
+        let half = voters.len() / 2;
+        // A leader that stops or is a witness leaves this to its successor. Without a successor,
+        // fewer voters would serve nobody, and only be harder to start again.
+        let can_serve = staying.contains(&self.me) && !self.is_witness;
+        let is_due = !self.awaits_answers || unknown.is_empty();
+        if !(can_serve && is_due && staying.len() <= half && responding.len() > half) {
+            return None;
+        }
+        // Prefer the stopping voters to the silent ones: they have the log, and should return soon.
+        let others = responding.difference(&staying);
+        let others = others.chain(voters.difference(&responding));
+        let kept = staying.iter().chain(others).take(2 * staying.len() - 1);
+        Some(kept.copied().collect())
+    }
+
+    fn select(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        is_meant: impl Fn(&MemberStatus) -> bool,
+    ) -> BTreeSet<NodeId> {
+        let ids = voters.iter().copied();
+        ids.filter(|id| self.members.get(id).is_some_and(&is_meant))
+            .collect()
     }
 
     /// Returns true if a learner should be removed now.
@@ -243,10 +287,11 @@ impl MembershipView {
     }
 
     fn set_voters(&self, next: BTreeSet<NodeId>) -> MembershipStep {
-        let is_unreachable = |id: &&NodeId| {
-            let member = self.members.get(*id);
-            **id != self.me && !member.is_some_and(|member| member.reachable)
-        };
+        // A stopping voter may have been released because of the vote that this change takes away.
+        let demotes = self.voters.iter().any(|voters| !voters.is_subset(&next));
+        let counts = |member: &MemberStatus| member.reachable && !(demotes && member.is_stopping);
+        let is_unreachable =
+            |id: &&NodeId| **id != self.me && !self.members.get(*id).is_some_and(counts);
         let unreachable: Vec<_> = next.iter().filter(is_unreachable).collect();
         if unreachable.len() * 2 < next.len() {
             return MembershipStep::SetVoters(next);
@@ -292,8 +337,8 @@ mod tests {
 
     /// Builds a view from a compact notation. Each member is an ID, then `v` (voter) or `l`
     /// (learner), then `+` (caught up), `~` (catching up) or `-` (unreachable). A trailing `M`
-    /// means that its address differs from the configured one, `S` that it is stopping, and `D`
-    /// that its disk is slow.
+    /// means that its address differs from the configured one, `S` that it is stopping, and `Q`
+    /// that it has not answered since the latest stop.
     fn view(wanted: &[u64], members: &str, waiting: &[u64]) -> MembershipView {
         let peer_addr = |id: u64, host: u64| PeerAddr {
             name: format!("atm{id}"),
@@ -318,6 +363,7 @@ mod tests {
                 reachable: signs[2] != '-',
                 caught_up: signs[2] == '+',
                 is_stopping: signs.contains(&'S'),
+                has_answered: signs[2] != '-' && !signs.contains(&'Q'),
             };
             view.members.insert(NodeId(id), member);
         }
@@ -400,14 +446,91 @@ mod tests {
         assert_eq!(step("1v+S 2l+"), votes(&[1, 2]));
     }
 
+    /// Returns the view of a cluster that has exactly the configured members.
+    fn configured(members: &str) -> MembershipView {
+        let count = members.split_whitespace().count() as u64;
+        view(&Vec::from_iter(1..=count), members, &[])
+    }
+
+    #[test]
+    fn a_stop_takes_as_few_votes_as_leave_a_majority() {
+        for (members, left) in [
+            ("1v+ 2v+S 3v-", &[1][..]),
+            ("1v+ 2v+S 3v+Q", &[1]),
+            ("1v+ 2v+S 3v-S", &[1]),
+            ("1v+ 2v+S 3v+S", &[1]),
+            ("1v+ 2v- 3v+ 4v+S", &[1, 3, 4]),
+            ("1v+ 2v- 3v+S 4v+S", &[1]),
+            ("1v+ 2v- 3v- 4v+ 5v+S", &[1, 4, 5]),
+            ("1v+ 2v- 3v+S 4v+S 5v+", &[1, 3, 5]),
+        ] {
+            assert_eq!(configured(members).next_step(), votes(left), "{members}");
+        }
+    }
+
     #[test]
     fn a_stop_changes_nothing_if_that_is_useless_or_impossible() {
-        for members in ["1v+S 2v+S", "1v+S 2v+", "1v+ 2v-S"] {
-            let step = view(&[1, 2], members, &[]).next_step();
-            assert_eq!(step, Idle, "{members}");
+        for members in [
+            "1v+S 2v+S",
+            "1v+S 2v+",
+            "1v+ 2v-S",
+            "1v+ 2v+S 3v+",
+            "1v+ 2v- 3v+",
+            "1v+ 2v-S 3v-",
+            "1v+ 2v+S 3v- 4v-",
+            "1v+ 2v+S 3v- 4v+ 5v+",
+        ] {
+            assert_eq!(configured(members).next_step(), Idle, "{members}");
         }
-        let three = view(&[1, 2, 3], "1v+ 2v+S 3v+", &[]);
-        assert_eq!(three.next_step(), Idle);
+        let mut witness = configured("1v+ 2v+S 3v+S");
+        witness.is_witness = true;
+        assert_eq!(witness.next_step(), Idle);
+    }
+
+    #[test]
+    fn a_voter_gets_time_to_answer_before_it_loses_its_vote() {
+        let early = |members| MembershipView {
+            awaits_answers: true,
+            ..configured(members)
+        };
+        let unanswered = early("1v+ 2v+S 3v+Q");
+        assert_eq!(unanswered.next_step(), Idle);
+        assert!(!unanswered.may_stop(NodeId(2)));
+        assert_eq!(early("1v+ 2v+S 3v-S").next_step(), votes(&[1]));
+    }
+
+    #[test]
+    fn a_voter_does_not_leave_while_a_stop_relies_on_it() {
+        let step = view(&[1, 2], "1v+ 2v+S 3v+", &[]).next_step();
+        assert!(matches!(step, Wait(_)), "{step:?}");
+    }
+
+    /// Tries every mix of staying, stopping and silent voters beside the leader.
+    #[test]
+    fn one_step_releases_every_stop_that_a_majority_responds_to() {
+        for count in 2..=7_u32 {
+            for mix in 0..3_usize.pow(count - 1) {
+                let sign = |id: u32| ["+", "+S", "-"][mix / 3_usize.pow(id - 2) % 3];
+                let others = (2..=count).map(|id| format!("{id}v{}", sign(id)));
+                let members = format!("1v+ {}", Vec::from_iter(others).join(" "));
+                let has_majority = members.matches('+').count() > count as usize / 2;
+                let mut view = configured(&members);
+                if let SetVoters(next) = view.next_step() {
+                    assert!(has_majority && members.contains('S'), "{members}");
+                    view.voters = vec![next];
+                }
+                assert!(matches!(view.next_step(), Idle | Wait(_)), "{members}");
+                let staying = (2..=count).filter(|id| sign(*id) == "+").count() + 1;
+                assert_eq!(
+                    staying > view.voters[0].len() / 2,
+                    has_majority,
+                    "{members}"
+                );
+                for id in (2..=count).filter(|id| sign(*id) == "+S") {
+                    assert_eq!(view.may_stop(NodeId(id.into())), has_majority, "{members}");
+                }
+            }
+        }
     }
 
     #[test]

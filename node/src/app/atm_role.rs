@@ -19,6 +19,7 @@ use crate::app::failure::ExitReason;
 use crate::app::startup::{Commands, run_atm};
 use crate::app::storage;
 use crate::app::view::AtmView;
+use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::planned_stop;
 use crate::cluster::raft::LogStore;
@@ -302,7 +303,7 @@ impl AtmRole {
         }
     }
 
-    /// Shuts down the ATM. Switches over if it is active, gives up its vote in a two-ATM cluster,
+    /// Shuts down the ATM. Switches over if it is active, gives up its vote if necessary,
     /// drains its BGP routes, and then stops all tasks and the engine. Returns the dataplane so
     /// that the caller can remove the firewall once no VIP is left on this host.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
@@ -311,26 +312,17 @@ impl AtmRole {
             planned_stop::announce(node).await;
         }
         self.stop_phase.send_replace(StopPhase::SwitchingOver);
-        let (respond_to, wait) = oneshot::channel();
-        let request = SwitchoverRequest {
-            to: None,
-            why: "its atmd is shutting down".to_owned(),
-            respond_to,
-        };
         // Skip the switchover if Raft has not started, because no task would respond.
-        if node.is_some() && self.switchovers.try_send(request).is_ok() {
-            match tokio::time::timeout(SHUTDOWN_TIMEOUT, wait).await {
-                Ok(Ok(Ok(done))) => {
-                    info!(to = done.to, epoch = done.epoch.0, "switchover complete")
-                }
-                Ok(Ok(Err(SwitchoverError::NotActive))) | Ok(Err(_)) => {}
-                Ok(Ok(Err(error))) => warn!(%error, "switchover failed"),
-                Err(_) => warn!("switchover timed out"),
-            }
-        }
         if let Some(node) = node {
+            let may_have_successor = switch_over(&self.switchovers).await;
             moves::leave(&node).await;
-            planned_stop::give_up_vote(&node).await;
+            if may_have_successor {
+                tokio::select! {
+                    biased;
+                    () = planned_stop::await_release(&node) => {}
+                    () = keep_switching_over(&node, &self.switchovers) => {}
+                }
+            }
             bgp::drain(&node).await;
         }
         // Keep the Peer port open, so that the successor can ask whether the demotion has ended.
@@ -345,5 +337,35 @@ impl AtmRole {
         self.dataplane.engine().shutdown().await;
         self.api_thread.stop().await;
         self.dataplane
+    }
+}
+
+/// Switches over if this ATM is active. Returns false if no other ATM could take over.
+async fn switch_over(switchovers: &mpsc::Sender<SwitchoverRequest>) -> bool {
+    let (respond_to, wait) = oneshot::channel();
+    let request = SwitchoverRequest {
+        to: None,
+        why: "its atmd is shutting down".to_owned(),
+        respond_to,
+    };
+    if switchovers.try_send(request).is_ok() {
+        match tokio::time::timeout(SHUTDOWN_TIMEOUT, wait).await {
+            Ok(Ok(Ok(done))) => info!(to = done.to, epoch = done.epoch.0, "switchover complete"),
+            Ok(Ok(Err(SwitchoverError::NotActive))) | Ok(Err(_)) => {}
+            Ok(Ok(Err(error))) => {
+                warn!(%error, "switchover failed");
+                return error != SwitchoverError::NoSuccessor;
+            }
+            Err(_) => warn!("switchover timed out"),
+        }
+    }
+    true
+}
+
+/// Switches over whenever this ATM is active, until it finds no successor. A stopping ATM can win
+/// an election, or be chosen by another one that stops at the same time.
+async fn keep_switching_over(node: &Node, switchovers: &mpsc::Sender<SwitchoverRequest>) {
+    while !node.has_leader_lease() || switch_over(switchovers).await {
+        tokio::time::sleep(planned_stop::ASK_INTERVAL).await;
     }
 }

@@ -12,6 +12,7 @@ use failover::members::{MemberStatus, MembershipStep, MembershipView, PeerAddr};
 use model::health::EventKind;
 use model::ids::NodeId;
 use model::planted::{self, Bug};
+use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _, ServerState};
@@ -66,7 +67,8 @@ pub(crate) async fn run(node: Arc<Node>) {
         tokio::select! {
             () = next_poll(&*node.clock, pause) => {}
             Ok(()) = states.changed() => {}
-            () = node.local.stops.asked() => {}
+            // The stop waits for the voters' answers, and the next heartbeat may be far off.
+            () = node.local.stops.asked() => drop(node.raft.trigger().heartbeat().await),
         }
     }
 }
@@ -127,6 +129,8 @@ fn update_permission(node: &Node, wanted: &[PeerAddr]) {
 /// Returns the planner's input and the log ID of the current membership entry. Returns `None`
 /// if this ATM is not the leader, has no configuration, or has a change in progress.
 fn read_view(node: &Node, wanted: Vec<PeerAddr>) -> Option<(MembershipView, Option<LogId>)> {
+    let bar = node.read_group(|state| state.ineligibility(&node.local.name));
+    let is_witness = bar == Some(Ineligibility::Witness);
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow_watched();
     let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
@@ -159,14 +163,19 @@ fn read_view(node: &Node, wanted: Vec<PeerAddr>) -> Option<(MembershipView, Opti
         let moved = wanted.iter().find(|peer_addr| peer_addr.name == atm.name);
         moved.cloned().unwrap_or_else(|| atm.peer_addr())
     };
-    let stops = &node.local.stops;
+    let (stops, now) = (&node.local.stops, node.clock.now());
+    let roll_call = stops.roll_call(metrics.vote.leader_id().term, now);
     let members = membership.nodes().map(|(id, atm)| {
         let is_me = *id == node.id.0;
         let member = MemberStatus {
             peer_addr: peer_addr(atm),
             reachable: is_me || has_contact(id),
             caught_up: is_me || matched(&metrics, *id).is_some_and(|at| at + LAG_MAX >= last),
-            is_stopping: (is_me && stops.is_own()) || stops.contains(NodeId(*id)),
+            is_stopping: (is_me && stops.is_own()) || roll_call.stopping.contains(&NodeId(*id)),
+            has_answered: is_me
+                || node
+                    .lease
+                    .read(|it| it.has_synced(NodeId(*id), roll_call.since)),
         };
         (NodeId(*id), member)
     });
@@ -178,6 +187,8 @@ fn read_view(node: &Node, wanted: Vec<PeerAddr>) -> Option<(MembershipView, Opti
         voters: voters(membership),
         waiting,
         damaged,
+        is_witness,
+        awaits_answers: roll_call.is_open(now),
     };
     Some((view, at))
 }
@@ -211,18 +222,18 @@ async fn step(node: &Node, view: &MembershipView, at: Option<LogId>) -> Option<S
                 {
                     return Some(format!("{} is catching up with the log", name(&new)));
                 }
-                let old = before.difference(&next).next().copied();
+                let old = || before.difference(&next);
                 let mut what = Vec::new();
                 what.extend(new.map(|id| format!("{} votes", name(&id))));
-                what.extend(old.map(|id| {
-                    let does = match view.members.get(&id) {
+                what.extend(old().map(|id| {
+                    let does = match view.members.get(id) {
                         Some(member) if member.is_stopping => "stops",
+                        Some(member) if view.is_wanted(member) => "does not respond",
                         Some(_) | None => "leaves",
                     };
-                    format!("{} {does}", name(&id))
+                    format!("{} {does}", name(id))
                 }));
-                let damaged = old.map(|id| name(&id));
-                let damaged = damaged.filter(|name| view.damaged.contains(name));
+                let damaged = old().map(name).find(|name| view.damaged.contains(name));
                 let forgotten = damaged.map(|name| {
                     let text = format!("{name}, because its data directory was damaged");
                     (EventKind::AtmForgotten, text)

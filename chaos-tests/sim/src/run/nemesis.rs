@@ -41,6 +41,7 @@ impl World<'_> {
         self.promises.note_fault(now_ms, fault);
         self.cluster.faults.last_ms.insert(fault.severity(), now_ms);
         self.outages.note_fault(now_ms, fault);
+        self.stops.note_fault(now_ms, fault, for_ms);
         if !self.strike(fault, for_ms) {
             self.cluster.faults.in_effect.push((now_ms + for_ms, fault));
             self.request_change(fault, true);

@@ -98,6 +98,7 @@ impl World<'_> {
         let may_overlap = self.promises.may_overlap();
         self.addresses.check(cluster, checker, may_overlap);
         self.promotions.check(cluster, checker);
+        self.stops.check(cluster, checker);
         self.check_packets(&held);
         if let [active] = held[..]
             && (begun || now_ms.is_multiple_of(25))
@@ -154,7 +155,7 @@ impl World<'_> {
             return Err("a membership change is unfinished".into());
         }
         let is_whole = |atm: &Atm| !atm.is_alone() && atm.voters().len() == self.cluster.atms.len();
-        if self.cluster.shape.has_tie_breaker && !self.cluster.atms.iter().all(is_whole) {
+        if !self.stops.has_removed_member && !self.cluster.atms.iter().all(is_whole) {
             return Err("an ATM is still alone, or has no vote".into());
         }
         let history = self.operators.history.borrow();

@@ -129,7 +129,7 @@ fn metrics_probes_top_and_the_report_follow_the_cluster() {
     let report = "rm -f *.tar; atmctl report >/dev/null; tar -tf atm-report.tar | grep -c atmd.log";
     sees(report, "3");
     for other in cluster.others(&active) {
-        cluster.end(&other);
+        cluster.inject(Fault::KILL, &other);
     }
     sees("curl -s 127.0.0.1:9410/metrics", "atm_active 0\n");
     sees("curl -si 127.0.0.1:9410/readyz", "503 Service");

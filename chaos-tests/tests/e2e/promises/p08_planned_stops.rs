@@ -1,5 +1,5 @@
-//! Either ATM of a pair can be stopped without an outage, because it gives up its vote. These pairs
-//! have no tie-breaker, so only Raft can keep them serving.
+//! A graceful stop is no outage, because the majority never depends on the ATM that stops. These
+//! clusters have no tie-breaker, so only Raft can keep them serving.
 
 use std::{fs, thread};
 
@@ -58,6 +58,50 @@ fn either_atm_stops_and_returns_under_open_connections() {
         wait_for_voters(&cluster, &[&second], 2);
     }
     assert_unbroken(lines);
+}
+
+#[test]
+fn the_active_atm_stops_while_the_witness_is_down() {
+    require_lab!();
+    let cluster = Spec::new(3, 2).witness().start();
+    cluster.watch();
+    let lines = cluster.flowing_lines(CONNECTIONS);
+    let (first, second) = cluster.active_and_backup();
+    cluster.inject(Fault::KILL, "atm3");
+    cluster.end(&first);
+    wait_for_voters(&cluster, &[&second], 1);
+    cluster.wait_for_flow(&lines);
+    cluster.wait_for_verdict(&second, 1, "cannot be reached");
+    for (host, count) in [("atm3", 2), (first.as_str(), 3)] {
+        cluster.inject(Fault::RESTART, host);
+        wait_for_voters(&cluster, &[&second], count);
+    }
+    cluster.assert_survived(lines);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn two_of_three_stop_at_once_and_the_last_one_restarts() {
+    require_lab!();
+    let cluster = Spec::new(3, 2).start();
+    cluster.watch();
+    let lines = cluster.flowing_lines(CONNECTIONS);
+    let (_, last) = cluster.active_and_backup();
+    let others = cluster.others(&last);
+    thread::scope(|scope| {
+        for host in &others {
+            scope.spawn(|| cluster.end(host));
+        }
+    });
+    wait_for_voters(&cluster, &[&last], 1);
+    cluster.assert_survived(lines);
+    cluster.end(&last);
+    cluster.inject(Fault::RESTART, &last);
+    wait_for_voters(&cluster, &[&last], 1);
+    for host in &others {
+        cluster.inject(Fault::RESTART, host);
+    }
+    wait_for_voters(&cluster, &[&last], 3);
 }
 
 /// As in canonical/go-dqlite#118, where the only voter stopped before the other was promoted.
