@@ -363,7 +363,7 @@ impl Startup {
             // No address has to be free if the new cluster stays in migration mode until they are.
             let mut vips = migration::vips(&shared.file);
             vips.retain(|_| !ignores_owners);
-            let owner = || self.find_vip_owner(&vips);
+            let owner = || self.find_obstacle(&vips);
             let group_id = || new_group_id(unix_ms(&*shared.host.clock()), shared.host.random());
             let found = local.find_group(&self.atms, peers, data, owner, group_id);
             found.await
@@ -371,8 +371,14 @@ impl Startup {
         found.map_err(|error| give_up(data, error))
     }
 
-    /// Returns a message for the operator if another host answers for one of `vips`.
-    async fn find_vip_owner(&self, vips: &[IpAddr]) -> Option<String> {
+    /// Returns a message for the operator if the file cannot be the first version, or if another
+    /// host answers for one of `vips`.
+    async fn find_obstacle(&self, vips: &[IpAddr]) -> Option<String> {
+        let checked = conf::check("", &self.shared.file.source);
+        if checked.for_new_version().config.is_none() {
+            let why = "the file has a service that cannot work: see `atmctl config check`";
+            return Some(why.to_owned());
+        }
         let (host, interfaces) = (&self.shared.host, &self.shared.settings.interfaces);
         let served = migration::find_owner(host, interfaces, vips, PROBE_TIMEOUT);
         let (vip, mac) = served.await.unwrap_or_else(|error| {
