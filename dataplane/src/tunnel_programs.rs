@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::{fmt, io};
 
-use dataplane_bpf::{
-    DropCounters, TunnelDrops, TunnelObject, TunnelProgram, TunnelRules, tcx, uses_tc_filters,
-};
+use dataplane_bpf::{DropCounters, TunnelDrops, TunnelObject, TunnelProgram, TunnelRules, tcx};
 use model::server::TUNNEL_LOCAL;
 use parking_lot::Mutex;
 use tracing::warn;
@@ -20,6 +18,10 @@ pub struct TunnelPrograms {
 
 struct State {
     object: TunnelObject,
+    /// The programs and link indexes that this process has attached. Other filters have old rules.
+    attached: BTreeSet<(TunnelProgram, u32)>,
+    /// Whether all links have been searched for the filters of an earlier process.
+    is_swept: bool,
     /// The programs and link indexes for which a failure has been logged.
     failed: BTreeSet<(TunnelProgram, u32)>,
 }
@@ -29,10 +31,15 @@ impl TunnelPrograms {
     ///
     /// # Errors
     /// Fails if this host cannot run them. The device then receives as before.
-    pub fn load(device: &str) -> io::Result<Self> {
-        let (object, counters) = TunnelObject::load()?;
-        let failed = BTreeSet::new();
-        let mut state = State { object, failed };
+    pub fn load(device: &str, rules: &TunnelRules) -> io::Result<Self> {
+        let (mut object, counters) = TunnelObject::load()?;
+        object.set_rules(rules)?;
+        let mut state = State {
+            object,
+            attached: BTreeSet::new(),
+            is_swept: false,
+            failed: BTreeSet::new(),
+        };
         state.ensure(TunnelProgram::Reply, &find(&links()?, device)?)?;
         let state = Mutex::new(state);
         Ok(Self { state, counters })
@@ -47,11 +54,6 @@ impl TunnelPrograms {
         let mut state = self.state.lock();
         state.object.set_rules(rules)?;
         let all = links()?;
-        for device in devices {
-            let link = find(&all, device)?;
-            state.ensure(TunnelProgram::Reply, &link)?;
-            state.ensure(TunnelProgram::Admit, &link)?;
-        }
         if let Some(device) = devices.first()
             && rules.endpoint.is_some_and(|it| it.is_ipv4())
         {
@@ -68,6 +70,16 @@ impl TunnelPrograms {
                 }
             }
         }
+        // `Admit` comes last, because it needs the mark that `Steer` sets.
+        for device in devices {
+            let link = find(&all, device)?;
+            state.ensure(TunnelProgram::Reply, &link)?;
+            state.ensure(TunnelProgram::Admit, &link)?;
+        }
+        if !state.is_swept {
+            detach(&all, |it| !state.attached.contains(&it))?;
+            state.is_swept = true;
+        }
         Ok(())
     }
 
@@ -77,19 +89,12 @@ impl TunnelPrograms {
         self.counters.read()
     }
 
-    /// Detaches the tc filters of this or a killed process, and returns whether there were any.
+    /// Detaches the tc filters of this or an earlier process, and returns whether there were any.
     ///
     /// # Errors
     /// Fails if the kernel's state cannot be read or changed.
     pub fn detach_filters() -> io::Result<bool> {
-        let mut found = false;
-        for link in links()? {
-            for program in [TunnelProgram::Steer, TunnelProgram::Clamp] {
-                let is_ours = |it: &tc::Filter| it.handle == program.handle();
-                found |= detach_filters(&link, program.is_egress(), is_ours)?;
-            }
-        }
-        Ok(found)
+        detach(&links()?, |_| true)
     }
 }
 
@@ -101,17 +106,35 @@ impl fmt::Debug for TunnelPrograms {
 
 impl State {
     fn ensure(&mut self, program: TunnelProgram, link: &Link) -> io::Result<()> {
-        let is_attached = if uses_tc_filters() {
+        let is_attached = if !self.attached.contains(&(program, link.index)) {
+            false
+        } else if program.is_filter() {
             tc::has_filter(link.index, program.is_egress(), program.handle())?
         } else {
             let id = self.object.program_id(program)?;
             tcx::programs(link.index, program.is_egress())?.contains(&id)
         };
-        if is_attached {
-            return Ok(());
+        if !is_attached {
+            self.object.attach(program, link.index, &link.name)?;
+            self.attached.insert((program, link.index));
         }
-        self.object.attach(program, link.index, &link.name)
+        Ok(())
     }
+}
+
+/// Detaches the filters whose program and link index are `stale`. Returns whether there were any.
+fn detach(links: &[Link], stale: impl Fn((TunnelProgram, u32)) -> bool) -> io::Result<bool> {
+    let mut found = false;
+    for link in links {
+        for egress in [false, true] {
+            let is_stale = |filter: &tc::Filter| {
+                let mut programs = TunnelProgram::ALL.into_iter();
+                programs.any(|it| it.handle() == filter.handle && stale((it, link.index)))
+            };
+            found |= detach_filters(link, egress, is_stale)?;
+        }
+    }
+    Ok(found)
 }
 
 fn find(links: &[Link], name: &str) -> io::Result<Link> {

@@ -38,7 +38,7 @@ struct Args {
     /// Let this ATM found a new cluster by itself at its next start, as `atmctl init` does
     #[arg(long, conflicts_with_all = ["check", "reload", "recover", "clean_up"])]
     found: bool,
-    /// Undo all network changes that a killed atmd left on this host
+    /// Undo all network changes that atmd has left on this host
     #[arg(long, conflicts_with = "check")]
     clean_up: bool,
     /// Run as the privileged helper of the atmd on standard input

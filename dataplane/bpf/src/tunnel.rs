@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
 
 use aya::maps::{Array, MapData, PerCpuArray};
 use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
@@ -13,7 +12,7 @@ use aya::{Ebpf, EbpfLoader};
 use crate::bypass::address_key;
 use crate::lasting::attach_filter;
 use crate::mirror::{Hashed, Mirror};
-use crate::{PortSet, flatten_error, hook, take_map, tcx, uses_tc_filters};
+use crate::{PortSet, flatten_error, hook, take_map, uses_tc_filters};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TunnelProgram {
@@ -35,6 +34,14 @@ impl TunnelProgram {
 
     pub const fn is_egress(self) -> bool {
         matches!(self, Self::Clamp | Self::Reply)
+    }
+
+    /// Returns whether the program is a tc filter, which outlives this process, or a tcx link.
+    ///
+    /// A kernel's tunnel must stay filtered. Without CAP_SYS_ADMIN, only a filter can then be
+    /// replaced in one step, and two `Admit` programs in a row would drop everything.
+    pub fn is_filter(self) -> bool {
+        uses_tc_filters() || matches!(self, Self::Admit | Self::Reply)
     }
 
     /// Returns the handle of the program's tc filter.
@@ -150,17 +157,13 @@ impl TunnelObject {
         Ok(info.map_err(flatten_error)?.id())
     }
 
-    /// Attaches a program to the link with this index and name.
+    /// Attaches a program to the link with this index and name. It replaces the filter of an
+    /// earlier process without a gap.
     pub fn attach(&mut self, program: TunnelProgram, index: u32, name: &str) -> io::Result<()> {
         let (loaded, egress) = (find(&mut self.object, program)?, program.is_egress());
-        if uses_tc_filters() {
+        if program.is_filter() {
             let (priority, handle) = (TunnelProgram::PRIORITY, program.handle());
             return attach_filter(loaded, name, egress, priority, handle);
-        }
-        // The kernel's tunnel outlives a killed process, and must stay filtered.
-        if matches!(program, TunnelProgram::Admit | TunnelProgram::Reply) {
-            let descriptor = loaded.fd().map_err(flatten_error)?;
-            return tcx::attach_first(index, egress, descriptor.as_fd());
         }
         let last = TcAttachOptions::TcxOrder(LinkOrder::last());
         let link = loaded.attach_with_options(name, hook(egress), last);

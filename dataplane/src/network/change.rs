@@ -12,7 +12,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage::{
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
 };
-use rtnetlink::packet_route::link::{Ip6TunnelFlags, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::link::{Ip6TunnelFlags, LinkAttribute, LinkLayerType, LinkMessage};
 use rtnetlink::packet_route::route::{
     RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
@@ -157,8 +157,13 @@ pub fn remove_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
     )
 }
 
-/// Creates a tunnel device. Returns `false` if the kernel does not support this kind.
-pub fn add_tunnel(name: &str, kind: KernelTunnel) -> io::Result<bool> {
+/// Creates a tunnel device unless it exists, in place of any other link with that name. Returns
+/// `false` if the kernel does not support this kind.
+pub fn ensure_tunnel(name: &str, kind: KernelTunnel) -> io::Result<bool> {
+    if has_tunnel(name, kind)? {
+        return Ok(true);
+    }
+    remove_link(name)?;
     let message = match kind {
         KernelTunnel::Ipip(local) => LinkIpIp::new(name).local(local).build(),
         KernelTunnel::Sit(local) => LinkSit::new(name).local(local).build(),
@@ -169,6 +174,27 @@ pub fn add_tunnel(name: &str, kind: KernelTunnel) -> io::Result<bool> {
             .build(),
     };
     unless(libc::EOPNOTSUPP, apply(NewLink(message), CREATE))
+}
+
+fn has_tunnel(name: &str, kind: KernelTunnel) -> io::Result<bool> {
+    // The link-layer address of a tunnel is its local endpoint.
+    let (layer, local) = match kind {
+        KernelTunnel::Ipip(local) => (LinkLayerType::Tunnel, local.octets().to_vec()),
+        KernelTunnel::Sit(local) => (LinkLayerType::Sit, local.octets().to_vec()),
+        KernelTunnel::Ip6tnl(local) => (LinkLayerType::Tunnel6, local.octets().to_vec()),
+    };
+    let wanted = [
+        LinkAttribute::IfName(name.to_owned()),
+        LinkAttribute::Address(local),
+    ];
+    let request = GetLink(LinkMessage::default());
+    dump(request, |found: &mut bool, message| {
+        if let NewLink(link) = message {
+            *found |= link.header.link_layer_type == layer
+                && wanted.iter().all(|it| link.attributes.contains(it));
+        }
+        Ok(())
+    })
 }
 
 /// Removes a link. Returns `false` if it was not there.

@@ -46,7 +46,7 @@ use rustix::net::{RecvFlags, SendFlags, connect, recv, send};
 use tracing::debug;
 
 pub use change::{
-    KernelTunnel, add_tunnel, add_vip, change_group, ensure_address, remove_link, remove_vip,
+    KernelTunnel, add_vip, change_group, ensure_address, ensure_tunnel, remove_link, remove_vip,
     set_down, set_mtu, set_up,
 };
 pub(crate) use change::{add_private_network, ensure_local_route};

@@ -30,6 +30,7 @@ use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
 use crate::host::Keyring;
 use crate::host::{ApiThread, Host, Listener, witness};
+use crate::real_server::role;
 use crate::reconcile::notify::StopPhase;
 use crate::reconcile::{bgp, migration};
 use crate::settings::Settings;
@@ -135,6 +136,10 @@ impl Prepared {
         ));
         if !is_witness && migration::begin(&host, &data, &settings.interfaces, &file).await {
             dataplane.begin_migration();
+        } else {
+            // The first table replaces the earlier guard, and may lack a VIP that is still on `lo`.
+            let served = role::journaled_vips(directory);
+            dataplane.firewall().set_served_vips(&served).await;
         }
         // Load the routes first, because restoring a snapshot may compile a table at once.
         dataplane.load_routes(own_address6(&file, name)).await;
@@ -305,7 +310,7 @@ impl AtmRole {
 
     /// Shuts down the ATM. Switches over if it is active, gives up its vote if necessary,
     /// drains its BGP routes, and then stops all tasks and the engine. Returns the dataplane so
-    /// that the caller can remove the firewall once no VIP is left on this host.
+    /// that the caller can remove the firewall once the server agent has stopped.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
         let node = self.view.node();
         if let Some(node) = &node {

@@ -63,7 +63,7 @@ impl App {
         Ok(recover::recover(settings, name, host).await?)
     }
 
-    /// Undoes all network changes that a killed `atmd` left on this host, and returns the lines of
+    /// Undoes all network changes that `atmd` has left on this host, and returns the lines of
     /// output.
     ///
     /// # Errors
@@ -182,14 +182,10 @@ impl App {
     /// Runs until `stop` completes or a role fails, then shuts down gracefully.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), Failure> {
         let panicked = |error: JoinError| Err(ExitReason::ServerEnded(error.to_string()));
-        let mut vips_are_left = false;
         let outcome = tokio::select! {
             () = stop => Ok(()),
             failure = ended(&mut self.atm, AtmRole::failure) => Err(failure),
-            failed = &mut self.server => {
-                vips_are_left = true;
-                failed.unwrap_or_else(panicked)
-            }
+            failed = &mut self.server => failed.unwrap_or_else(panicked),
         };
         match &outcome {
             Ok(()) => info!("shutting down"),
@@ -205,16 +201,12 @@ impl App {
             Some(atm) => Some(atm.shutdown().await),
             None => None,
         };
-        if !vips_are_left {
+        if !self.server.is_finished() {
             self.stop_server.cancel();
             self.server.await.unwrap_or_else(panicked)?;
         }
-        // Remove the firewall last. While the server role has a VIP on this host, the kernel would
-        // answer stale-ARP frames for it. A server role that failed has left its VIPs behind, so
-        // the firewall then stays until the next start (ADR-0012).
-        if let Some(dataplane) = guarded
-            && !vips_are_left
-        {
+        // This comes last, because only then are the server role's VIPs final.
+        if let Some(dataplane) = guarded {
             dataplane.remove_firewall().await;
         }
         outcome.map_err(Failure)

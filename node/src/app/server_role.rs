@@ -11,7 +11,7 @@ use model::server::{Names, draining};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::atm_role::{self, Resources};
 use super::failure::ExitReason;
@@ -21,8 +21,8 @@ use crate::cluster::monitor::Kind;
 use crate::cluster::replica::StateWatch;
 use crate::cluster_file::{ClusterFile, Part, own_names};
 use crate::forwarding::dataplane::Dataplane;
-use crate::host::Host;
 use crate::host::workers::may_block;
+use crate::host::{Host, clean_up};
 use crate::real_server::agent::{AgentView, ServerAgent};
 use crate::real_server::role;
 use crate::settings::Settings;
@@ -90,8 +90,8 @@ impl AgentSupervisor {
             .or_else(|| self.cached_name())
         {
             Some(name) => {
-                // Set the name first: even if the start fails, VIPs left by a killed process must
-                // be removed.
+                // Set the name first: even if the start fails, the role of an earlier process must
+                // be undone once the server is removed.
                 self.name = Some(name.clone());
                 self.start(Some(file), Some(name)).await
             }
@@ -112,8 +112,14 @@ impl AgentSupervisor {
             server: name,
         };
         let settings = interfaces::complete(&self.settings, &*self.host, file.as_slice(), &part)?;
-        if self.agent.is_some() {
-            self.restore_host().await?;
+        self.stop_agent().await?;
+        // A host that has stopped being an ATM may still have the guard, which drops `direct`
+        // traffic. Only an ATM creates this lock.
+        if self.dataplane.is_none()
+            && self.settings.data_dir.join("lock").exists()
+            && let Err(error) = clean_up::remove_leftovers().await
+        {
+            warn!(%error, "cannot remove what this host has left as an ATM");
         }
         // Discard a plan that was cached under another server name. It could be used instead of the
         // correct plan with the same version number.
@@ -129,8 +135,7 @@ impl AgentSupervisor {
         Ok(())
     }
 
-    /// Applies configuration changes until `stop` is cancelled, and then restores the host. After
-    /// an error, the VIPs may still be assigned to the host.
+    /// Applies configuration changes until `stop` is cancelled. The role then stays in place.
     pub(super) async fn run(mut self, stop: CancellationToken) -> Result<(), ExitReason> {
         let (mut reached, mut pause) = (None, POLL_INTERVAL);
         loop {
@@ -161,10 +166,7 @@ impl AgentSupervisor {
                 .monitor
                 .set(Kind::ServerRoleFailed, outcome.err());
         }
-        if self.agent.is_some() || self.name.is_some() {
-            self.restore_host().await?;
-        }
-        Ok(())
+        self.stop_agent().await
     }
 
     /// Starts, renames or ends the server role. Returns false while it waits for a drain.
@@ -195,9 +197,6 @@ impl AgentSupervisor {
             }
             self.restore_host().await?;
             ServerAgent::forget_plan(&self.settings, &*self.host).await;
-            if let Some(dataplane) = &self.dataplane {
-                dataplane.firewall().set_served_vips(&[]).await;
-            }
             self.name = None;
             info!("this ATM is no longer a server");
         }
@@ -215,12 +214,21 @@ impl AgentSupervisor {
         Some(plan.part?.name)
     }
 
-    /// Stops the agent, or cleans up after one that failed or was killed.
-    async fn restore_host(&mut self) -> Result<(), ExitReason> {
+    async fn stop_agent(&mut self) -> Result<(), ExitReason> {
         self.view.send_replace(None);
-        match self.agent.take() {
-            Some(agent) => Ok(agent.stop().await?),
-            None => Ok(role::clean_up(&self.settings.data_dir).await.map(drop)?),
+        if let Some(agent) = self.agent.take() {
+            agent.stop().await?;
         }
+        Ok(())
+    }
+
+    /// Stops the agent, and undoes its role or that of an earlier process.
+    async fn restore_host(&mut self) -> Result<(), ExitReason> {
+        self.stop_agent().await?;
+        role::clean_up(&self.settings.data_dir).await?;
+        if let Some(dataplane) = &self.dataplane {
+            dataplane.firewall().set_served_vips(&[]).await;
+        }
+        Ok(())
     }
 }

@@ -154,10 +154,20 @@ impl Firewall {
         self.host.keep().await;
     }
 
-    /// Removes the rules and routes. Do not request any changes afterwards.
+    /// Removes the rules and routes, except what hides the server role's VIPs. Those stay on this
+    /// host, whose kernel must not answer for them (P1). Do not request any changes afterwards.
     pub(super) async fn remove(&self) {
         tokio::join!(self.rules.reached(), self.routes.reached());
-        self.host.remove().await;
+        let vips = self.rules.wanted().served.clone();
+        if vips.is_empty() {
+            return self.host.remove().await;
+        }
+        self.host.put_routes(Vec::new(), BTreeMap::new()).await;
+        let hidden = FirewallSpec {
+            vips,
+            ..FirewallSpec::default()
+        };
+        self.host.put(hidden).await;
     }
 }
 

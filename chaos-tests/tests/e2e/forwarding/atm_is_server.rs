@@ -285,7 +285,7 @@ fn without_counts(ruleset: &str) -> String {
 }
 
 /// A backup has the VIP on `lo`, and a client with a stale ARP entry sends to it. The backup's
-/// kernel must not reply, neither while the daemon runs nor while it shuts down.
+/// kernel must not reply, neither while the daemon runs nor after it has stopped.
 #[test]
 fn a_backups_kernel_does_not_answer_stale_arp_frames() {
     let Some(cluster) = start(&V4) else { return };
@@ -314,9 +314,11 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
 
     // Shut the backup down gracefully while the client keeps sending to it.
     cluster.end(&backup);
-    let log = cluster.log(&backup);
-    assert!(log.contains("out of the server role"), "{log}");
-    no_resets(&cluster, "while its daemon ended");
+    let addresses = on_backup(&["ip", "address", "show", "dev", "lo"]);
+    assert!(addresses.contains(&format!("{vip}/32")), "{addresses}");
+    let unanswered = cluster.connect(vip.into(), CLOSED_PORT, Duration::from_millis(500));
+    assert!(unanswered.is_err());
+    no_resets(&cluster, "after its daemon ended");
     cluster.shell("client", &format!("ip neigh del {vip} dev eth0"));
     cluster
         .wait_until_flow(&lines, Some(&backup), SETTLE_MAX)

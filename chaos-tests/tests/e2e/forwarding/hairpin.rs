@@ -189,6 +189,11 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Contain
 
     for host in hosts.iter().filter(|host| host.is_atm()) {
         cluster.end(host.name());
+        if host.name() == "atm3" {
+            cluster
+                .run_atmd("atm3", &[], &["--clean-up"])
+                .is(0, &["taken off lo"]);
+        }
         for version in ["-4", "-6"] {
             let rules = host.capture_stdout(["ip", version, "rule"]).unwrap();
             let ours = rules.contains("lookup 741");

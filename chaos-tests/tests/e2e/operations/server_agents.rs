@@ -1,5 +1,5 @@
-//! Server agents apply and persist the replicated configuration, report their state, and restore
-//! their hosts on exit. A server without the daemon works with the output of `atmctl server setup`.
+//! Server agents apply and persist the replicated configuration, report their state, and leave
+//! their role in place. A server without the daemon works with the output of `atmctl server setup`.
 
 use std::fs;
 use std::net::IpAddr;
@@ -11,10 +11,12 @@ use chaos_tests::cluster::{
 use chaos_tests::lab::{ATMD, LINES_PORT, Lab, kernel_has_ipip, read_configuration, skipped};
 use chaos_tests::nemesis::Fault;
 use conf::{Scheduler, print};
+use dataplane_bpf::Lasting;
+use dataplane_bpf::testing::lacks_bpf;
 use model::server::AWAY_MAX;
 
 use crate::common::{
-    assert_success, assert_unbroken, ensure, lines_of, require_lab, retry, without_lines,
+    assert_success, assert_unbroken, ensure, lines_of, require_lab, retry, wait, without_lines,
 };
 use crate::fixture::{Spec, TestCluster, start};
 
@@ -120,6 +122,49 @@ fn snapshot(cluster: &TestCluster, host: &str) -> String {
     .concat()
 }
 
+fn end_and_clean_up(cluster: &TestCluster, host: &str) {
+    cluster.end(host);
+    let end = cluster.run_atmd(host, &[], &["--clean-up"]);
+    end.is(0, &["taken off lo"]);
+}
+
+#[test]
+fn a_direct_server_serves_while_its_daemon_is_stopped_and_learns_of_its_removal_later() {
+    let text = without_hashing().replace(" tunnel", " direct");
+    let cluster = start!(Spec::file(&text));
+    let (host, vip) = ("serv1", cluster.vip().to_string());
+    until_started(&cluster, host);
+    let lines = cluster.flowing_lines(6);
+    cluster.end(host);
+    let report = assert_unbroken(cluster.lines(6));
+    assert!(report.servers.contains_key(host), "{report:#?}");
+    cluster.inject(Fault::RESTART, host);
+    until_version(&cluster, host, 1);
+    cluster.assert_survived(lines);
+
+    cluster.end(host);
+    cluster.put_in_force(&without_lines(&text, host));
+    cluster.inject(Fault::RESTART, host);
+    until_vip(&cluster, host, &vip, false);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_host_that_stops_being_an_atm_stays_a_server_and_loses_the_guard() {
+    let text = without_hashing().replace("10.1.0.13", "10.1.0.3");
+    let cluster = start!(Spec::file(&text));
+    if lacks_bpf() {
+        return;
+    }
+    until_started(&cluster, "atm3");
+    assert!(cluster.has_program("atm3", Lasting::Guard));
+    let without_atm = without_lines(&text, "AddAtm 10.1.0.3");
+    cluster.edit_file("atm3", "clusterserver.conf", |_| without_atm.clone());
+    cluster.put_in_force(&without_atm);
+    wait("no guard", || !cluster.has_program("atm3", Lasting::Guard));
+    assert!(has_vip(&cluster, "atm3", &cluster.vip().to_string()));
+}
+
 #[test]
 fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
     require_lab!();
@@ -144,7 +189,7 @@ fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
     // With TLS, the agent needs another certificate for a new name.
     serve_as("second");
     cluster.end(host);
-    assert!(!has_vip(&cluster, host, &vip));
+    assert!(has_vip(&cluster, host, &vip));
     cluster.lab().restart(host, ATMD).unwrap();
     until_vip(&cluster, host, &vip, true);
     cluster.wait_until_whole();
@@ -327,7 +372,7 @@ fn a_removed_server_releases_its_vips_and_can_be_added_again() {
     // a daemon.
     cluster.end("serv3");
     until_report(&cluster, "serv3", "no report", |report| report.is_none());
-    assert!(!has_vip(&cluster, "serv3", &first));
+    assert!(has_vip(&cluster, "serv3", &first));
 }
 
 /// The versions of the new cluster count from 1 again, so they are lower than the cached one.
@@ -356,7 +401,7 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
     let first = cluster.vip().to_string();
     until_vip(&cluster, host, &first, true);
     until_started(&cluster, host);
-    cluster.end(host);
+    end_and_clean_up(&cluster, host);
     let clean = snapshot(&cluster, host);
     lab.inject(Fault::RESTART, host).unwrap();
     cluster.put_in_force(&with_second(&text));
@@ -383,7 +428,7 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
     until_vip(&cluster, host, SECOND, false);
     assert!(has_vip(&cluster, host, &first));
 
-    // A restart after a kill also works, and the shutdown that follows leaves nothing behind.
+    // A restart after a kill also works, and the clean-up that follows leaves nothing behind.
     let started = |log: &str| log.matches("server agent connected to ATM").count();
     // Count after the kill, because the old process may still be reconnecting to some ATMs.
     lab.inject(Fault::KILL, host).unwrap();
@@ -394,7 +439,7 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
         ensure(started(&log) > before, log)
     })
     .unwrap();
-    cluster.end(host);
+    end_and_clean_up(&cluster, host);
     assert_eq!(snapshot(&cluster, host), clean);
 }
 
@@ -495,7 +540,7 @@ fn by_printed_commands(method: &str) {
     let host = "serv1";
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
     until_started(&cluster, host);
-    cluster.end(host);
+    end_and_clean_up(&cluster, host);
     let before = snapshot(&cluster, host);
 
     let run = |options: &str| {

@@ -20,13 +20,13 @@ fn start_lab() -> Option<Hosts> {
     Hosts::start().filter(|_| !lacks_bpf())
 }
 
-fn listen(vip: IpAddr, port: u16) -> UdpSocket {
+pub(super) fn listen(vip: IpAddr, port: u16) -> UdpSocket {
     let socket = bound(|| UdpSocket::bind((vip, port)));
     socket.set_read_timeout(Some(SETTLE_MAX)).unwrap();
     socket
 }
 
-fn send(lab: &Hosts, server: IpAddr, (vip, port): (IpAddr, u16), len: usize) {
+pub(super) fn send(lab: &Hosts, server: IpAddr, (vip, port): (IpAddr, u16), len: usize) {
     let packet = datagram(vip, port, &vec![7; len], false).concat();
     lab.on("client", || TunnelSender::to(server).send(&packet));
 }
@@ -55,7 +55,7 @@ fn every_tunnel_serves_and_clamps_without_its_table() {
             let what = format!("{vip} in {server}, 1 segments");
             tcp(&lab, &role, (server, vip, mss), Checksums::Finished, &what);
             assert_datagrams_arrive(&lab, server, vip);
-            role.stop().await.unwrap();
+            role.undo().await.unwrap();
         });
     }
 }
@@ -81,7 +81,7 @@ fn a_table_that_was_saved_before_a_change_drops_nothing_new() {
                 Some(10),
                 "{vip} in {server}"
             );
-            role.stop().await.unwrap();
+            role.undo().await.unwrap();
         });
     }
 }
@@ -101,7 +101,7 @@ fn the_hosts_firewall_sees_the_real_endpoint_and_may_overwrite_marks() {
                 return;
             };
             assert_datagrams_arrive(&lab, server, vip);
-            role.stop().await.unwrap();
+            role.undo().await.unwrap();
         });
     }
 }
@@ -117,7 +117,7 @@ fn a_reply_into_the_tunnel_reaches_the_client() {
         lab.server("nft flush ruleset");
         reply_into_the_tunnel();
         assert_eq!(client.recv_from(&mut [0]).unwrap().1.ip(), VIP);
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
     });
 }
 
@@ -160,7 +160,7 @@ fn no_other_port_and_no_other_sender_is_admitted() {
             let (len, from) = private.recv_from(&mut [0; 100]).unwrap();
             let what = format!("{vip} in {server}, BPF: {has_bpf}");
             assert_eq!((len, from.ip()), (3, client(vip)), "{what}");
-            role.stop().await.unwrap();
+            role.undo().await.unwrap();
         });
     }
     assert_eq!(lab.server("ip rule"), before);

@@ -31,7 +31,7 @@ fn without_tun_the_start_fails_half_way_and_leaves_nothing() {
 }
 
 #[test]
-fn after_a_kill_the_host_is_put_back_by_the_next_start() {
+fn after_a_kill_the_host_is_put_back_by_a_clean_up_or_by_the_next_role() {
     let Some(lab) = Hosts::start() else { return };
     if lacks_decapsulation() {
         return;
@@ -53,7 +53,7 @@ fn after_a_kill_the_host_is_put_back_by_the_next_start() {
     let mut child = role_in_a_child(&lab, &[]);
     assert_eq!(child.first_line(), "ready");
     child.kill();
-    lab.on_server(async || start(plan(&lab)).await.unwrap().stop().await.unwrap());
+    lab.on_server(async || start(plan(&lab)).await.unwrap().undo().await.unwrap());
     lab.assert_unchanged(&before, "at the end");
 }
 

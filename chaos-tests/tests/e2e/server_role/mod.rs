@@ -5,6 +5,7 @@ mod flushed;
 mod hosts;
 mod kills;
 mod nat;
+mod restarts;
 mod saved_rules;
 mod silence;
 mod tunnel;
@@ -70,7 +71,7 @@ async fn start_with(has_bpf: bool, plan: Plan) -> Option<ServerRole> {
 }
 
 #[test]
-fn start_sets_everything_up_and_stop_puts_the_host_back() {
+fn start_sets_everything_up_and_undo_puts_the_host_back() {
     let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
     lab.on_server(async || {
@@ -146,7 +147,7 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
 
         let busy = clean_up(&plan(&lab).state_dir).await.unwrap_err();
         assert!(matches!(busy, ServerRoleError::Busy(_)), "{busy}");
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
         assert_eq!(
             clean_up(&plan(&lab).state_dir).await.unwrap(),
             Vec::<String>::new()
@@ -173,7 +174,7 @@ fn a_tunnel_is_set_up_again_when_the_address_comes_late() {
         let gone = tokio::time::timeout(chaos_tests::cluster::SETTLE_MAX, role.keep()).await;
         let expected = format!("the tunnel's address, which is now {SERVER}");
         assert_eq!(gone.unwrap(), Drift::NeedsRestart(expected));
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
     });
 }
 
@@ -221,7 +222,7 @@ fn a_direct_server_has_its_vips_and_its_silence_and_nothing_else() {
         assert_eq!(lab.setting("all", "rp_filter"), "1");
         assert!(!lab.server("ip link").contains("atmtun0"));
         assert!(!lab.server("nft list tables").contains("atm_server"));
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
     });
     lab.assert_unchanged(&before, "at the end");
 }

@@ -52,7 +52,7 @@ fn nat_report(lab: &Hosts, gateway: IpAddr) -> String {
         .await
         .unwrap();
         lab.assert_unchanged(&before, "with a VIP that is not for this host");
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
     });
     lab.assert_unchanged(&before, "at the end");
     let text = log.0.lock().unwrap().clone();

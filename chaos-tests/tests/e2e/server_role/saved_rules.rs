@@ -67,7 +67,7 @@ fn a_saved_copy_neither_stops_the_next_start_nor_hides_an_address_of_the_host() 
             return;
         };
         let saved = lab.server("nft list ruleset");
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
 
         // The host boots, and atmd has another plan.
         load(&lab, &saved);
@@ -78,11 +78,11 @@ fn a_saved_copy_neither_stops_the_next_start_nor_hides_an_address_of_the_host() 
         let role = start(other.clone()).await.unwrap();
         let rules = lab.server("nft list ruleset");
         assert!(!rules.contains(&VIP.to_string()), "{rules}");
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
         load(&lab, &saved);
         let method = Method::Direct;
         let role = start(Plan { method, ..other }).await.unwrap();
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
 
         // The host boots without atmd, and the VIP is now its own address.
         load(&lab, &saved);

@@ -68,13 +68,13 @@ fn no_sysctl_makes_the_server_name_a_vip_in_arp() {
         let client = || lab.server(&format!("ip neigh show {CLIENT} dev eth0"));
         until(|| client().contains("lladdr"), client);
         assert!(!entry(VIP).contains("lladdr"), "{}", entry(VIP));
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
 
         // Without nftables, the sysctls must suppress replies even with `route_localnet`.
         let role = start(direct()).await.unwrap();
         lab.server("nft flush ruleset");
         assert_no_reply();
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
     });
 }
 
@@ -145,6 +145,6 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
             );
             assert!(!neighbour(&lab, VIP6).contains("lladdr"));
         }
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
     });
 }

@@ -69,10 +69,10 @@ fn a_client_reaches_the_vip_through_each_tunnel_and_the_answer_comes_directly() 
                     && checksums == Checksums::Unfinished
                 {
                     skipped("the kernel's tunnel wants finished checksums");
-                    return role.stop().await.unwrap();
+                    return role.undo().await.unwrap();
                 }
                 tcp(&lab, &role, (server, vip, mss), checksums, &what);
-                role.stop().await.unwrap();
+                role.undo().await.unwrap();
             });
         }
     }
@@ -167,7 +167,7 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
                 || role.counters().delivered == 1,
                 || format!("{vip} in {server}: {:?}", role.counters()),
             );
-            role.stop().await.unwrap();
+            role.undo().await.unwrap();
         });
     }
 }
@@ -188,7 +188,7 @@ fn a_reply_into_the_tunnel_is_routed_by_the_mark_of_its_sender() {
         };
         reply_into_the_tunnel();
         assert_eq!(client.recv_from(&mut [0]).unwrap().1.ip(), VIP);
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
     });
 }
 
@@ -320,7 +320,7 @@ fn the_tunnel_reaches_only_the_ports_of_services() {
             role.update(more).await.unwrap();
             send(datagram(vip, 8080, DATA, false));
             assert_eq!(private.recv(&mut buffer).unwrap(), DATA.len(), "{what}");
-            role.stop().await.unwrap();
+            role.undo().await.unwrap();
         });
     }
 }
@@ -364,7 +364,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             };
             if role.decapsulation() == Decapsulation::Kernel {
                 skipped("the kernel decapsulates, and counts fewer reasons");
-                return role.stop().await.unwrap();
+                return role.undo().await.unwrap();
             }
             let (to_server4, to_server6) = (packet(CLIENT, SERVER), packet(CLIENT6, SERVER6));
             lab.on("client", || {
@@ -415,7 +415,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             });
             until_counted(&role, server, |counters| counters.outer_congestion == 2);
             assert_eq!(role.counters().delivered, 2);
-            role.stop().await.unwrap();
+            role.undo().await.unwrap();
 
             let elsewhere = if server.is_ipv4() { VIP2 } else { VIP6 };
             let foreign_plan = Plan {
@@ -450,7 +450,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 TunnelSender::to(server).send(&packet(client(VIP), VIP));
             });
             until_counted(&role, server, |counters| counters.delivered == 1);
-            role.stop().await.unwrap();
+            role.undo().await.unwrap();
         });
     }
 }
@@ -477,7 +477,7 @@ fn an_ipv6_vip_that_comes_later_serves_connections() {
             let combination = (SERVER, VIP6, 1420);
             tcp(&lab, &role, combination, Checksums::Finished, "later");
         }
-        role.stop().await.unwrap();
+        role.undo().await.unwrap();
     });
     lab.assert_unchanged(&before, "at the end");
 }

@@ -1,7 +1,9 @@
 //! Caches the last plan on disk, so that a server can start while no ATM is reachable.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use model::server::NodePlan;
@@ -20,7 +22,12 @@ struct CachedPlan {
     /// The name of the host that wrote the file, to detect a directory copied from another host.
     host: String,
     plan: NodePlan,
+    #[serde(default, skip_serializing_if = "Senders::is_empty")]
+    senders: Senders,
 }
+
+/// The other addresses from which each ATM sends packets.
+pub(super) type Senders = BTreeMap<IpAddr, Vec<IpAddr>>;
 
 /// The file that holds the last plan.
 #[derive(Clone, Debug)]
@@ -43,7 +50,7 @@ impl PlanCache {
     }
 
     /// Returns the cached plan. Logs a warning and returns `None` if the file is unusable.
-    pub(super) fn load(&self) -> Option<NodePlan> {
+    pub(super) fn load(&self) -> Option<(NodePlan, Senders)> {
         self.read().unwrap_or_else(|why| {
             let path = self.path.display();
             warn!(%path, "ignoring the cached server plan and using the configuration file: {why}");
@@ -51,7 +58,7 @@ impl PlanCache {
         })
     }
 
-    fn read(&self) -> Result<Option<NodePlan>, String> {
+    fn read(&self) -> Result<Option<(NodePlan, Senders)>, String> {
         let mut bytes = Vec::new();
         let read = File::open(&self.path)
             .and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
@@ -61,8 +68,12 @@ impl PlanCache {
             Ok(length) if length as u64 > BYTES_MAX => return Err("longer than 1 MiB".to_owned()),
             Ok(_) => {}
         }
-        let CachedPlan { format, host, plan } =
-            serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+        let CachedPlan {
+            format,
+            host,
+            plan,
+            senders,
+        } = serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
         if format != FORMAT {
             return Err(format!(
                 "it has format {format}, but this atmd reads format {FORMAT}"
@@ -74,16 +85,18 @@ impl PlanCache {
                 self.host
             ));
         }
-        Ok(Some(plan))
+        Ok(Some((plan, senders)))
     }
 
-    /// Saves `plan` atomically for the next start. Errors are only logged.
-    pub(super) async fn save(&self, plan: NodePlan) {
+    /// Saves `plan` atomically for the next start. Without the `senders`, that would drop their
+    /// packets until each ATM has responded. Errors are only logged.
+    pub(super) async fn save(&self, plan: NodePlan, senders: Senders) {
         let path = self.path.clone();
         let cached = CachedPlan {
             format: FORMAT,
             host: self.host.clone(),
             plan,
+            senders,
         };
         let stored = tokio::task::spawn_blocking(move || store(&path, &cached)).await;
         if let Err(error) = stored.map_err(io::Error::other).flatten() {
@@ -120,8 +133,13 @@ mod tests {
         let state = directory.path().join("state");
         let cache = PlanCache::new(&state, "serv1".to_owned());
         assert_eq!(cache.load(), None);
-        cache.save(plan()).await;
-        assert_eq!(cache.load(), Some(plan()));
+        for senders in [
+            Senders::new(),
+            [(plan().atms[0].1, vec![[10, 2, 0, 1].into()])].into(),
+        ] {
+            cache.save(plan(), senders.clone()).await;
+            assert_eq!(cache.load(), Some((plan(), senders)));
+        }
         assert_eq!(PlanCache::new(&state, "serv2".to_owned()).load(), None);
     }
 
@@ -129,7 +147,7 @@ mod tests {
     async fn a_damaged_file_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let cache = PlanCache::new(directory.path(), "serv1".to_owned());
-        cache.save(plan()).await;
+        cache.save(plan(), Senders::new()).await;
         let good = fs::read_to_string(&cache.path).unwrap();
         for bad in [
             String::new(),

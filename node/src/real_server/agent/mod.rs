@@ -38,7 +38,7 @@ use crate::real_server::role::{
     self, Decapsulation, Drift, Method, Plan, ServerRole, ServerRoleError,
 };
 use crate::settings::Settings;
-use cache::PlanCache;
+use cache::{PlanCache, Senders};
 use client::{AtmClient, AtmEvent, jittered};
 use load::ConnectionCounter;
 pub(crate) use status::AgentView;
@@ -59,17 +59,17 @@ const EVENTS_MAX: usize = 2 * conf::ATMS_MAX;
 /// Time allowed at shutdown for sending the final report.
 const LEAVE_MAX: Duration = Duration::from_millis(500);
 
-/// A handle to the running server agent. [`stop`](Self::stop) restores the host.
+/// A handle to the running server agent. The server role outlives it.
 pub(crate) struct ServerAgent {
     stop: CancellationToken,
-    task: JoinHandle<Result<(), ServerRoleError>>,
+    task: JoinHandle<()>,
     pub(crate) view: AgentView,
 }
 
 impl ServerAgent {
     /// Returns the last plan, with which this host can start without a configuration file.
     pub(crate) fn cached_plan(settings: &Settings, host: &dyn Host) -> Option<NodePlan> {
-        cache(settings, host).load()
+        cache(settings, host).load().map(|(plan, _)| plan)
     }
 
     /// Deletes the last plan, so that the next start does not apply it.
@@ -101,7 +101,7 @@ impl ServerAgent {
             atms: file_atms.clone(),
         });
         let cache = cache(settings, &*host);
-        let last = cache.load();
+        let (last, senders) = cache.load().unzip();
         if let Some(last) = &last {
             info!(
                 version = last.version.0,
@@ -138,7 +138,7 @@ impl ServerAgent {
             incoming,
             clients: JoinSet::new(),
             followed: BTreeMap::new(),
-            senders: BTreeMap::new(),
+            senders: senders.unwrap_or_default(),
             foreign_atms: Vec::new(),
         };
         if let Err(error) = agent.change().await {
@@ -159,18 +159,16 @@ impl ServerAgent {
     /// Waits for the agent's task to exit unexpectedly. Do not call `stop` afterwards.
     pub(crate) async fn ended(&mut self) -> ServerError {
         match (&mut self.task).await {
-            Ok(_) => ServerError::Ended("its task exited unexpectedly".to_owned()),
+            Ok(()) => ServerError::Ended("its task exited unexpectedly".to_owned()),
             Err(panicked) => ServerError::Ended(panicked.to_string()),
         }
     }
 
-    /// Notifies the ATMs that this server is leaving, and restores the host.
+    /// Notifies the ATMs that this agent is stopping. The host keeps serving.
     pub(crate) async fn stop(self) -> Result<(), ServerError> {
         self.stop.cancel();
-        match self.task.await {
-            Ok(stopped) => Ok(stopped?),
-            Err(panicked) => Err(ServerError::Ended(panicked.to_string())),
-        }
+        let stopped = self.task.await;
+        stopped.map_err(|panicked| ServerError::Ended(panicked.to_string()))
     }
 }
 
@@ -223,7 +221,7 @@ struct AgentTask {
     clients: JoinSet<()>,
     followed: BTreeMap<IpAddr, AbortHandle>,
     /// The source addresses that each ATM has reported for its packets.
-    senders: BTreeMap<IpAddr, Vec<IpAddr>>,
+    senders: Senders,
     foreign_atms: Vec<IpAddr>,
     /// The latest verdicts from each connected ATM that recognizes this server.
     verdicts: BTreeMap<IpAddr, Verdicts>,
@@ -231,7 +229,7 @@ struct AgentTask {
 }
 
 impl AgentTask {
-    async fn run(mut self, stop: CancellationToken) -> Result<(), ServerRoleError> {
+    async fn run(mut self, stop: CancellationToken) {
         self.report().await;
         self.connect_atms();
         let mut report_at = tokio::time::Instant::now() + jittered(REPORT_EVERY);
@@ -273,7 +271,7 @@ impl AgentTask {
                 Some(_ended) = self.clients.join_next() => {}
             }
         }
-        self.leave().await
+        self.leave().await;
     }
 
     /// Returns the setup that the selected plan requires of this host.
@@ -335,13 +333,26 @@ impl AgentTask {
         tunnel.any(|sender| *sender != atm && !known.contains(sender))
     }
 
+    /// Returns the tunnel sources that the plan does not list.
+    fn other_senders(&self) -> Senders {
+        let own = self.part().map(|part| part.address);
+        let mut senders = self.senders.clone();
+        senders.retain(|atm, sources| {
+            sources.retain(|it| it != atm && own.is_some_and(|own| same_version(*it, own)));
+            !sources.is_empty()
+        });
+        senders
+    }
+
     /// Connects to the ATMs of the selected plan, then caches and applies that plan.
     async fn apply_plan(&mut self) {
         // The loop terminates because each repetition disconnects at least one ATM.
         while self.connect_atms() {}
         let selected = self.selector.current().clone();
         if selected.version.0 > 0 {
-            self.cache.save(selected.clone()).await;
+            self.cache
+                .save(selected.clone(), self.other_senders())
+                .await;
         }
         match self.change().await {
             Ok(()) => info!(
@@ -353,13 +364,10 @@ impl AgentTask {
         self.report().await;
     }
 
-    /// Restores the host and sets up the server role from scratch.
+    /// Starts the server role again, which sets up whatever is missing.
     async fn restart_role(&mut self) {
-        let done = match stop_role(self.role.take()).await {
-            Ok(()) => self.change().await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = done {
+        release(self.role.take()).await;
+        if let Err(error) = self.change().await {
             self.record_failure(&error);
         }
         self.report().await;
@@ -380,7 +388,7 @@ impl AgentTask {
     }
 
     /// Configures the host for the selected plan. VIPs that are in both the old and the new plan
-    /// are left alone unless the forwarding method or the tunnel changes.
+    /// are left alone.
     async fn change(&mut self) -> Result<(), ServerRoleError> {
         let selected = self.selector.current().clone();
         match &selected.part {
@@ -390,9 +398,9 @@ impl AgentTask {
                         version = selected.version.0,
                         "this server is not in the configuration: removing its VIPs"
                     );
-                    role.stop().await?;
+                    role.undo().await?;
                 } else {
-                    // Clean up after an earlier stop that failed.
+                    // A start or an undo that failed may have left a role.
                     role::clean_up(&self.state_dir).await?;
                 }
             }
@@ -400,7 +408,8 @@ impl AgentTask {
                 let plan = self.plan(part, &selected.atms).await;
                 // The firewall must cover new VIPs before they are added, and old ones until they
                 // are removed.
-                self.update_firewall(&[self.vips(), &plan.vips].concat())
+                let old = role::journaled_vips(&self.state_dir);
+                self.update_firewall(&[&old, self.vips(), &plan.vips].concat())
                     .await;
                 if self.atm_dataplane.is_some() && plan.method != Method::Tunnel {
                     warn!(
@@ -410,10 +419,10 @@ impl AgentTask {
                     );
                 }
                 match &mut self.role {
-                    // The role stays even if the update fails, so it can be retried or stopped.
+                    // The role stays even if the update fails, so it can be retried or undone.
                     Some(role) if role.can_become(&plan) => role.update(plan).await?,
                     Some(_) | None => {
-                        stop_role(self.role.take()).await?;
+                        release(self.role.take()).await;
                         self.role = Some(role::start(plan).await?);
                     }
                 }
@@ -569,23 +578,21 @@ impl AgentTask {
         self.reports.send_replace(report);
     }
 
-    async fn leave(self) -> Result<(), ServerRoleError> {
+    async fn leave(self) {
         self.reports.send_modify(|report| report.leaving = true);
         // Closing the channels stops the ATM clients once they have sent the final report.
         drop((self.reports, self.incoming));
         let mut clients = self.clients;
         let notified = async { while clients.join_next().await.is_some() {} };
-        let stopped = stop_role(self.role);
-        let (stopped, _late) = tokio::join!(stopped, tokio::time::timeout(LEAVE_MAX, notified));
-        stopped
+        let _late = tokio::time::timeout(LEAVE_MAX, notified).await;
+        release(self.role).await;
     }
 }
 
-/// Runs [`ServerRole::stop`], if there is a role.
-async fn stop_role(role: Option<ServerRole>) -> Result<(), ServerRoleError> {
-    match role {
-        Some(role) => role.stop().await,
-        None => Ok(()),
+/// Runs [`ServerRole::release`], if there is a role.
+async fn release(role: Option<ServerRole>) {
+    if let Some(role) = role {
+        role.release().await;
     }
 }
 
@@ -604,7 +611,7 @@ async fn keep(role: Option<&ServerRole>) -> Drift {
 /// tunnel's address family, the ATM's host name is resolved as well.
 async fn accepted_sources(
     atms: &[(String, IpAddr)],
-    reported_sources: &BTreeMap<IpAddr, Vec<IpAddr>>,
+    reported_sources: &Senders,
     address: IpAddr,
 ) -> Vec<IpAddr> {
     let known = join_all(atms.iter().map(|(name, known)| async move {

@@ -3,6 +3,7 @@
 //! Invariant: every change is on disk in the journal before it is made. The journal may also list
 //! changes that were never made.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::net::IpAddr;
@@ -12,8 +13,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ServerRoleError;
 use super::sysctl::Setting;
+use super::{Method, Plan, ServerRoleError};
 use crate::host::lock::{create_private, try_lock};
 
 /// The changes that must be undone to restore the host.
@@ -61,7 +62,7 @@ pub(super) struct JournalFile {
 #[derive(Debug, Eq, PartialEq)]
 pub(super) enum LoadedJournal {
     Nothing,
-    /// The journal is from an earlier boot or another namespace, so there is nothing to undo.
+    /// The journal is from an earlier boot or another namespace, so none of its changes exists.
     Elsewhere,
     Changes(Journal),
 }
@@ -85,6 +86,34 @@ impl Journal {
             ..Self::default()
         })
     }
+
+    /// Adds the `missing` VIPs, and the devices, tables and routes that `plan` needs.
+    pub(super) fn extend(&mut self, plan: &Plan, missing: &[IpAddr]) {
+        self.addresses.extend(missing);
+        self.addresses.sort_unstable();
+        self.addresses.dedup();
+        (self.arp_table, self.hairpin_routes) = (true, true);
+        if plan.method == Method::Tunnel {
+            (self.tunnel, self.table) = (true, true);
+            self.tunnel_6in4 |= plan.address.is_ipv4() && plan.has_ipv6();
+        }
+    }
+
+    /// Returns the changes that a `direct` or `tunnel` plan needs, and the others.
+    pub(super) fn split(&self, plan: &Plan) -> (Self, Self) {
+        let (mut needed, mut obsolete) = (self.clone(), Self::default());
+        let vips = BTreeSet::from_iter(plan.local_vips());
+        (needed.addresses, obsolete.addresses) =
+            (self.addresses.iter().copied()).partition(|it| vips.contains(it));
+        (needed.sysctls, obsolete.sysctls) =
+            (self.sysctls.iter().cloned()).partition(|it| it.is_needed_by(plan));
+        if plan.method != Method::Tunnel {
+            obsolete.tunnel = std::mem::take(&mut needed.tunnel);
+            obsolete.tunnel_6in4 = std::mem::take(&mut needed.tunnel_6in4);
+            obsolete.table = std::mem::take(&mut needed.table);
+        }
+        (needed, obsolete)
+    }
 }
 
 impl Namespace {
@@ -103,6 +132,29 @@ impl Namespace {
 pub(super) fn exists(state_dir: &Path) -> Result<bool, ServerRoleError> {
     let path = state_dir.join(NAME);
     path.try_exists().map_err(at(&path))
+}
+
+/// Reads the journal in `state_dir`. That needs no lock, because the file is replaced atomically.
+pub(super) fn load(state_dir: &Path) -> Result<LoadedJournal, ServerRoleError> {
+    let path = &state_dir.join(NAME);
+    let damaged = |reason: String| ServerRoleError::CorruptJournal {
+        path: path.clone(),
+        reason,
+    };
+    match fs::metadata(path) {
+        Ok(metadata) if metadata.len() > BYTES_MAX => {
+            return Err(damaged("it is longer than 1 MiB".to_owned()));
+        }
+        Ok(_) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(LoadedJournal::Nothing),
+        Err(error) => return Err(at(path)(error)),
+    }
+    let journal = parse(&fs::read(path).map_err(at(path))?).map_err(damaged)?;
+    Ok(if journal.host == Namespace::this().map_err(at(path))? {
+        LoadedJournal::Changes(journal)
+    } else {
+        LoadedJournal::Elsewhere
+    })
 }
 
 impl JournalFile {
@@ -133,28 +185,7 @@ impl JournalFile {
 
     /// Reads the journal that a previous run left behind.
     pub(super) fn load(&self) -> Result<LoadedJournal, ServerRoleError> {
-        let damaged = |reason: String| ServerRoleError::CorruptJournal {
-            path: self.path.clone(),
-            reason,
-        };
-        match fs::metadata(&self.path) {
-            Ok(metadata) if metadata.len() > BYTES_MAX => {
-                return Err(damaged("it is longer than 1 MiB".to_owned()));
-            }
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(LoadedJournal::Nothing);
-            }
-            Err(error) => return Err(at(&self.path)(error)),
-        }
-        let bytes = fs::read(&self.path).map_err(at(&self.path))?;
-        let journal = parse(&bytes).map_err(damaged)?;
-        let here = Namespace::this().map_err(at(&self.path))?;
-        Ok(if journal.host == here {
-            LoadedJournal::Changes(journal)
-        } else {
-            LoadedJournal::Elsewhere
-        })
+        load(self.path.parent().unwrap_or(Path::new(".")))
     }
 
     /// Replaces the journal atomically and durably.

@@ -16,8 +16,8 @@
 //! routing table (ADR-0017).
 //!
 //! Invariant: every change is recorded in the journal (`server-role.json` in the state directory)
-//! before it is made. [`ServerRole::stop`] and a failed [`start`] use the journal to restore the
-//! host. If the process is killed, the next [`start`] or [`clean_up`] does so.
+//! before it is made. The changes outlive the process, however it ends, and the next [`start`]
+//! takes them over. Only [`ServerRole::undo`] and [`clean_up`] restore the host.
 //!
 //! The role applies to the calling thread's network namespace. This module must not depend on the
 //! consensus or forwarding code.
@@ -55,11 +55,11 @@ use crate::host::hairpin_routes::KeptHairpinRoutes;
 use error::refused;
 use host::{HostNetwork, set_up};
 use journal::{Journal, JournalFile, LoadedJournal};
+use model::server::SERVER_GROUP;
 use model::server::nft::{ARP_TABLE, TABLE};
-use packet::Filter;
 use rules::Rules;
 use tunnel::TunnelEndpoint;
-use undo::undo_journal;
+use undo::{undo_changes, undo_journal};
 
 /// The desired state of a server host.
 #[derive(Clone, Debug)]
@@ -112,7 +112,7 @@ pub enum Decapsulation {
 }
 
 /// A host configured as a server. Dropping this only stops user-space decapsulation. Call
-/// [`stop`](Self::stop) to restore the host.
+/// [`undo`](Self::undo) to restore the host.
 #[derive(Debug)]
 pub struct ServerRole {
     plan: Plan,
@@ -142,81 +142,64 @@ pub(crate) async fn check(interface: &str, vips: &[IpAddr]) -> Result<(), Server
 
 /// Configures this host as a server.
 ///
-/// First undoes any changes that a killed process left in the same state directory.
+/// Takes over what an earlier role has left in the same state directory, even for another plan.
+/// Whatever both plans need keeps working throughout.
 ///
 /// # Errors
-/// Can return any [`ServerRoleError`]. On failure, the changes made so far are undone.
+/// Can return any [`ServerRoleError`]. A host without an earlier role is then restored. Any other
+/// keeps what it has, because that may still serve clients.
 pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     check_capabilities(plan.method)?;
     let journal_file = JournalFile::lock(&plan.state_dir).await?;
     let tables = tables(&journal_file)?;
-    for done in undo_previous_run(&journal_file, &tables).await? {
-        info!(done, "undid a change left by a previous run");
-    }
     let host = HostNetwork::read(&plan.interface).await?;
-    if plan.method == Method::Tunnel {
-        host.check_unoccupied()?;
+    if plan.method == Method::Nat {
+        undo_previous_run(&journal_file, &tables).await?;
     }
-    let journal = planned(&plan, &host, &journal_file)?;
-    journal_file.store(&journal).await?;
-    let tunnel = match change(&plan, &host, &journal, &tables).await {
-        Ok(tunnel) => tunnel,
-        Err(error) => {
-            // Return the original error. Anything that cannot be undone remains in the journal.
-            if let Err(second) = undo_journal(&journal_file, &journal, &tables).await {
-                warn!(%second, "the server role could not be undone completely");
-            }
-            return Err(error);
+    let (journal, is_first) = match journal_file.load()? {
+        LoadedJournal::Changes(journal) => (journal, false),
+        LoadedJournal::Nothing | LoadedJournal::Elsewhere => {
+            (Journal::new(journal_file.path())?, true)
         }
     };
-    if let Some(gateway) = plan.nat_gateway {
-        nat::check_default_route(gateway).await;
-    }
     let interfaces = std::slice::from_ref(&plan.interface);
-    let role = ServerRole {
+    let mut role = ServerRole {
         hairpin_routes: KeptHairpinRoutes::new(HairpinRoutes::Network, interfaces),
         schedule: watch::schedule(),
         local: host.local(plan.address),
-        plan,
+        plan: plan.clone(),
         journal_file,
         journal,
-        tunnel,
+        tunnel: TunnelEndpoint::None,
         tables,
     };
-    role.update_hairpin_routes().await;
+    if plan.method != Method::Nat
+        && let Err(error) = role.reconcile(plan, &host).await
+    {
+        // Return the original error. Anything that cannot be undone remains in the journal.
+        if is_first && let Err(second) = role.undo().await {
+            warn!(%second, "the server role could not be undone completely");
+        }
+        return Err(error);
+    }
+    if let Some(gateway) = role.plan.nat_gateway {
+        nat::check_default_route(gateway).await;
+    }
     let (interface, vips, method) = (&role.plan.interface, role.vips(), role.plan.method);
     info!(interface, ?vips, ?method, decapsulation = ?role.decapsulation(), "in the server role");
     Ok(role)
 }
 
-/// Returns the journal of everything that [`change`] will do, and fails early if the plan cannot
-/// work.
-fn planned(
-    plan: &Plan,
-    host: &HostNetwork,
-    journal_file: &JournalFile,
-) -> Result<Journal, ServerRoleError> {
-    let tunnelled = plan.method == Method::Tunnel;
-    let mut journal = Journal::new(journal_file.path())?;
-    if plan.method == Method::Nat {
-        return Ok(journal);
+/// Returns the VIPs that a role with this state directory may have put on `lo`. A damaged journal
+/// has none, and fails the next [`start`].
+pub(crate) fn journaled_vips(state_dir: &Path) -> Vec<IpAddr> {
+    match journal::load(state_dir) {
+        Ok(LoadedJournal::Changes(journal)) => journal.addresses,
+        Ok(LoadedJournal::Nothing | LoadedJournal::Elsewhere) | Err(_) => Vec::new(),
     }
-    journal.addresses = host.missing(&plan.local_vips())?;
-    journal.sysctls = sysctl::plan(plan, &journal.addresses)?;
-    journal.tunnel = tunnelled;
-    journal.tunnel_6in4 = tunnelled && plan.address.is_ipv4() && plan.has_ipv6();
-    journal.table = tunnelled;
-    journal.arp_table = true;
-    journal.hairpin_routes = true;
-    journal.raised_loopback = !host.loopback.up;
-    if tunnelled {
-        host.check_kube_proxy(plan)?;
-        host.mss(plan)?;
-    }
-    Ok(journal)
 }
 
-/// Undoes the changes that a killed process left behind, and returns one message per change.
+/// Undoes the changes that an earlier process left behind, and returns one message per change.
 ///
 /// # Errors
 /// [`Busy`](ServerRoleError::Busy) if that process is still running,
@@ -231,8 +214,8 @@ pub async fn clean_up(state_dir: &Path) -> Result<Vec<String>, ServerRoleError> 
 }
 
 impl ServerRole {
-    /// Returns whether [`update`](Self::update) can apply `plan`. If not, the role must be
-    /// restarted.
+    /// Returns whether [`update`](Self::update) can apply `plan`. If not, that takes a new
+    /// [`start`].
     #[must_use]
     pub fn can_become(&self, plan: &Plan) -> bool {
         self.plan.interface == plan.interface
@@ -248,14 +231,12 @@ impl ServerRole {
     ///
     /// # Errors
     /// Fails for the same reasons as [`start`], and may leave the host with a mix of old and new
-    /// VIPs. Another call continues the update, and [`stop`](Self::stop) removes them all.
+    /// VIPs. Another call continues the update, and [`undo`](Self::undo) removes them all.
     pub async fn update(&mut self, plan: Plan) -> Result<(), ServerRoleError> {
         if self.plan.method == Method::Nat {
             return Ok(());
         }
         let host = HostNetwork::read(&self.plan.interface).await?;
-        let local_vips = plan.local_vips();
-        let added = host.missing(&local_vips)?;
         let next = Plan {
             vips: plan.vips,
             dnat_vips: plan.dnat_vips,
@@ -263,50 +244,68 @@ impl ServerRole {
             atms: plan.atms,
             ..self.plan.clone()
         };
-        if self.journal.table {
-            host.check_kube_proxy(&next)?;
-            host.mss(&next)?;
-        }
-        self.tunnel.update(&next, &host)?;
-        let wanted = BTreeSet::from_iter(local_vips);
-        let mut removed = self.journal.addresses.clone();
-        removed.retain(|address| !wanted.contains(address));
-        if !added.is_empty() {
-            self.journal.addresses.extend(&added);
-            self.journal.addresses.sort_unstable();
-            self.journal.addresses.dedup();
-            self.journal_file.store(&self.journal).await?;
-        }
-        self.plan = next;
+        let before = BTreeSet::from_iter(self.plan.vips.clone());
+        self.reconcile(next, &host).await?;
         self.schedule.note_change();
-        if let TunnelEndpoint::Process(decapsulation) = &self.tunnel {
-            decapsulation.set_filter(Filter::new(&self.plan.vips, &self.plan.atms))?;
+        let after = BTreeSet::from_iter(self.plan.vips.clone());
+        let [added, removed] = [&after - &before, &before - &after].map(Vec::from_iter);
+        info!(?added, ?removed, "VIPs of the server role changed");
+        Ok(())
+    }
+
+    /// Brings the host from whatever the journal lists to `plan`. New VIPs are added once all else
+    /// is ready, and only then is anything removed.
+    async fn reconcile(&mut self, plan: Plan, host: &HostNetwork) -> Result<(), ServerRoleError> {
+        let missing = host.missing(&plan.local_vips())?;
+        if plan.method == Method::Tunnel {
+            if !self.journal.tunnel {
+                host.check_unoccupied()?;
+            }
+            host.check_kube_proxy(&plan)?;
+            host.mss(&plan)?;
         }
-        if self.journal.table {
-            let kernel = self.tunnel.in_kernel();
-            self.tables
-                .tunnel
-                .install(&self.plan, &host, kernel)
-                .await?;
+        self.tunnel.update(&plan, host)?;
+        let mut journal = self.journal.clone();
+        journal.extend(&plan, &missing);
+        journal.raised_loopback |= !host.loopback.up;
+        let settings = sysctl::plan(&plan, &journal.addresses)?;
+        for setting in &settings {
+            sysctl::record(&mut journal.sysctls, setting);
         }
-        let old_and_new = [&self.plan.vips[..], &removed].concat();
+        self.store(journal).await?;
+        self.plan = plan;
+
+        settings.iter().try_for_each(sysctl::apply)?;
+        let old_and_new = BTreeSet::from_iter(self.plan.vips.iter().chain(&self.journal.addresses));
+        let old_and_new = Vec::from_iter(old_and_new.into_iter().copied());
         host.filter_arp(&self.tables.arp, &old_and_new).await;
-        for vip in &added {
-            host.add_vip(*vip).await?;
+        if !host.loopback.up {
+            set_up(LOOPBACK)?;
         }
-        for vip in &removed {
-            network::remove_vip(host.loopback.index, *vip)
-                .map_err(refused(format!("take the VIP {vip} off lo")))?;
+        if self.plan.method == Method::Tunnel {
+            (self.tunnel.serve(&self.plan, host, &self.tables.tunnel)).await?;
         }
+        for vip in missing {
+            host.add_vip(vip).await?;
+        }
+
+        let (needed, obsolete) = self.journal.split(&self.plan);
+        if needed != self.journal {
+            undo_changes(&self.journal_file, &obsolete, &self.tables).await?;
+        }
+        network::change_group(|it| it != self.plan.interface, SERVER_GROUP, 0)
+            .map_err(refused(format!("change the device group {SERVER_GROUP}")))?;
         host.filter_arp(&self.tables.arp, &self.plan.vips).await;
-        if !removed.is_empty() {
-            let mut journal = self.journal.clone();
-            journal.addresses.retain(|it| wanted.contains(it));
+        self.store(needed).await?;
+        self.update_hairpin_routes().await;
+        Ok(())
+    }
+
+    async fn store(&mut self, journal: Journal) -> Result<(), ServerRoleError> {
+        if journal != self.journal {
             self.journal_file.store(&journal).await?;
             self.journal = journal;
         }
-        self.update_hairpin_routes().await;
-        info!(?added, ?removed, "VIPs of the server role changed");
         Ok(())
     }
 
@@ -323,7 +322,7 @@ impl ServerRole {
     }
 
     /// Sets the sysctls again that another program has changed, while the VIPs and the tunnel stay.
-    /// [`stop`](Self::stop) then restores that program's values.
+    /// [`undo`](Self::undo) then restores that program's values.
     ///
     /// # Errors
     /// Fails if the journal cannot be written, or if a sysctl cannot be read or written.
@@ -349,13 +348,20 @@ impl ServerRole {
         }
     }
 
-    /// Restores the host to its state before [`start`]. Sysctls that were changed externally in the
-    /// meantime are left alone.
+    /// Stops maintaining the role, and leaves it in place for the next [`start`]. Only user-space
+    /// decapsulation ends, which blocks until its thread has exited.
+    pub async fn release(self) {
+        // Wait for a pending repair, which could otherwise overwrite the next role's routes.
+        self.update_hairpin_routes().await;
+    }
+
+    /// Restores the host to its state before the first [`start`]. Sysctls that were changed
+    /// externally in the meantime are left alone.
     ///
     /// # Errors
     /// [`Incomplete`](ServerRoleError::Incomplete) lists the changes that could not be undone. The
     /// journal is kept for the next start.
-    pub async fn stop(self) -> Result<(), ServerRoleError> {
+    pub async fn undo(self) -> Result<(), ServerRoleError> {
         // Clear the hairpin routes first, so that no pending repair restores them.
         if self.journal.hairpin_routes {
             self.hairpin_routes.put(Vec::new()).await;
@@ -406,33 +412,6 @@ impl ServerRole {
         counters.inner_port += drops.inner_port;
         counters
     }
-}
-
-/// Applies a plan. The VIPs are added last, so the host only accepts traffic once everything else
-/// is ready.
-async fn change(
-    plan: &Plan,
-    host: &HostNetwork,
-    journal: &Journal,
-    tables: &Tables,
-) -> Result<TunnelEndpoint, ServerRoleError> {
-    for setting in &journal.sysctls {
-        sysctl::apply(setting)?;
-    }
-    if journal.arp_table {
-        host.filter_arp(&tables.arp, &plan.vips).await;
-    }
-    if journal.raised_loopback {
-        set_up(LOOPBACK)?;
-    }
-    let tunnel = match plan.method {
-        Method::Direct | Method::Nat => TunnelEndpoint::None,
-        Method::Tunnel => tunnel::open(plan, host, &tables.tunnel).await?,
-    };
-    for vip in &journal.addresses {
-        host.add_vip(*vip).await?;
-    }
-    Ok(tunnel)
 }
 
 /// Returns the role's nftables tables. Every `nft` child inherits the journal lock, so a cleanup

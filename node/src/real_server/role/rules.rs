@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use dataplane::network::{self, source_towards};
+use dataplane::network::{self, Link, source_towards};
 use dataplane::{TunnelDrops, TunnelPrograms, TunnelRules};
 use dataplane_wire::ipv4::{TCP, UDP};
 use model::server::nft::{
@@ -37,16 +37,17 @@ impl Rules {
         Self { table, programs }
     }
 
-    /// Installs the rules for `plan` on the existing tunnel devices.
+    /// Installs the rules for `plan` on the existing tunnel devices. The first call replaces those
+    /// of an earlier process, which may have had BPF if this one has not, or the reverse.
     pub(super) async fn install(
         &self,
         plan: &Plan,
         host: &HostNetwork,
         kernel: Option<Devices>,
     ) -> Result<(), ServerRoleError> {
-        let programs = self.programs.get_or_init(load_programs).await;
+        let is_first = !self.programs.initialized();
         let endpoint = host.local(plan.address).unwrap_or(plan.address);
-        let rules = ServerRules {
+        let mut rules = ServerRules {
             vips: &plan.vips,
             dnat_vips: &plan.dnat_vips,
             ports: &plan.ports,
@@ -56,22 +57,40 @@ impl Rules {
                 devices,
                 endpoint,
             }),
-            has_programs: programs.is_some(),
+            has_programs: false,
         };
+        let for_programs = program_rules(plan, host, &rules);
+        let load = || load_programs(for_programs.0.clone());
+        let programs = self.programs.get_or_init(load).await;
+        rules.has_programs = programs.is_some();
         static HAS_TIMEOUTS: OnceCell<bool> = OnceCell::const_new();
         let (mut text, check) = (ruleset(&rules), || is_supported(probe_timeouts()));
         if !plan.dnat_vips.is_empty() && *HAS_TIMEOUTS.get_or_init(check).await {
             text += &probe_timeouts();
         }
         if let Some(programs) = programs {
-            keep_programs(Arc::clone(programs), plan, host, &rules).await?;
+            let (programs, (rules, links)) = (Arc::clone(programs), for_programs);
+            let devices = tunnel::names(kernel);
+            let kept = blocking(move || programs.keep(&rules, devices, &links)).await;
+            let action = format!("attach the BPF programs to {TUNNEL_DEVICE}");
+            kept.map_err(refused(action))?;
         }
         // The kernel's IPv4 tunnels need no policy rule: they get packets only from the table.
-        if programs.is_some() || matches!(kernel, Some(Devices::Ipip | Devices::IpipAndSit)) {
-            return Ok(self.table.put(text).await?);
+        let needs_rule =
+            programs.is_none() && !matches!(kernel, Some(Devices::Ipip | Devices::IpipAndSit));
+        if needs_rule {
+            text += &filtered_mark();
+        } else if is_first {
+            keep_tunnel_rule(false).await?;
         }
-        self.table.put(text + &filtered_mark()).await?;
-        keep_tunnel_rule(true).await.map(drop)
+        self.table.put(text).await?;
+        if needs_rule {
+            keep_tunnel_rule(true).await?;
+        }
+        if is_first && programs.is_none() {
+            detach_programs().await?;
+        }
+        Ok(())
     }
 
     /// Returns what the programs have dropped. Without them, the table has counters.
@@ -81,22 +100,21 @@ impl Rules {
     }
 }
 
-async fn load_programs() -> Option<Arc<TunnelPrograms>> {
-    let loaded = blocking(|| TunnelPrograms::load(TUNNEL_DEVICE)).await;
+async fn load_programs(rules: TunnelRules) -> Option<Arc<TunnelPrograms>> {
+    let loaded = blocking(move || TunnelPrograms::load(TUNNEL_DEVICE, &rules)).await;
     let loaded = loaded.inspect_err(|error| {
         warn!(%error, "the tunnel has no BPF programs: a flush of nftables interrupts it");
     });
     loaded.ok().map(Arc::new)
 }
 
-/// Gives the programs their rules. They run at the links where tunnel packets arrive, which include
-/// `lo` on an ATM, and at those of the default routes.
-async fn keep_programs(
-    programs: Arc<TunnelPrograms>,
+/// Returns the programs' rules and their network links: those where tunnel packets arrive, which
+/// include `lo` on an ATM, and those of the default routes.
+fn program_rules(
     plan: &Plan,
     host: &HostNetwork,
     rules: &ServerRules<'_>,
-) -> Result<(), ServerRoleError> {
+) -> (TunnelRules, Vec<Link>) {
     let [exit, exit6] = FAR_AWAY.map(|it| host.link_with(source_towards(it).ok()?));
     let others = [host.link_with(plan.address), exit, exit6];
     let links = [&host.loopback, &host.interface].into_iter();
@@ -107,7 +125,6 @@ async fn keep_programs(
         let ranges = ports.ranges();
         ranges.map(move |it| (protocol, *it.start(), *it.end()))
     });
-    let devices = tunnel::names(rules.kernel_tunnel.map(|it| it.devices));
     let rules = TunnelRules {
         vips: plan.vips.clone(),
         ports: ports.into_iter().flatten().collect(),
@@ -116,10 +133,7 @@ async fn keep_programs(
         mss: [rules.mss.v4, rules.mss.v6.unwrap_or(u32::MAX)],
         reply_link: exit.unwrap_or(&host.interface).index,
     };
-    let kept = blocking(move || programs.keep(&rules, devices, &links)).await;
-    kept.map_err(refused(format!(
-        "attach the BPF programs to {TUNNEL_DEVICE}"
-    )))
+    (rules, links)
 }
 
 /// Installs or removes the policy rule that drops unfiltered tunnel packets. Returns whether
@@ -131,8 +145,7 @@ pub(super) async fn keep_tunnel_rule(is_wanted: bool) -> Result<bool, ServerRole
     )))
 }
 
-/// Detaches the programs that outlive both the process and the tunnel devices. Returns whether
-/// there were any.
+/// Detaches the programs that outlive the process. Returns whether there were any.
 pub(super) async fn detach_programs() -> Result<bool, ServerRoleError> {
     let detached = blocking(TunnelPrograms::detach_filters).await;
     detached.map_err(refused("detach the BPF programs of the tunnel".to_owned()))

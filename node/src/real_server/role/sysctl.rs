@@ -73,6 +73,17 @@ impl Setting {
             && !name.contains(['/', '\0'])
     }
 
+    /// Returns whether a role with this plan may have made the change.
+    pub(super) fn is_needed_by(&self, plan: &Plan) -> bool {
+        let is_of_plan = self.interface == plan.interface;
+        match self.key {
+            SysctlKey::ArpIgnore | SysctlKey::ArpAnnounce => is_of_plan || self.interface == "all",
+            SysctlKey::AcceptLocal => is_of_plan && plan.method == Method::Direct,
+            SysctlKey::RpFilter => plan.method == Method::Tunnel,
+            SysctlKey::RouteLocalnet => false,
+        }
+    }
+
     pub(super) fn path(&self) -> PathBuf {
         path(&self.interface, self.key)
     }

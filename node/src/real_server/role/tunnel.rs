@@ -1,7 +1,7 @@
 //! Sets up decapsulation, with kernel tunnel devices if all required types exist and otherwise in
 //! user space.
 //!
-//! Invariant: every device created here is already in the journal.
+//! Invariant: every device that is created, taken over or removed here is in the journal.
 
 use std::net::IpAddr;
 
@@ -24,8 +24,8 @@ pub(super) enum TunnelEndpoint {
     Process(Decapsulator),
 }
 
-/// Creates the tunnel devices, installs their rules and starts decapsulation.
-pub(super) async fn open(
+/// Creates the tunnel devices or takes them over, installs their rules and starts decapsulation.
+async fn open(
     plan: &Plan,
     host: &HostNetwork,
     rules: &Rules,
@@ -46,12 +46,13 @@ pub(super) async fn open(
     Decapsulator::start(tun, plan.address, filter).map(TunnelEndpoint::Process)
 }
 
-/// Creates all kernel tunnel devices that `plan` needs. Creates none if one type is unsupported.
+/// Leaves exactly the kernel tunnel devices that `plan` needs, or none if one type is unsupported.
 fn in_kernel(plan: &Plan, host: &HostNetwork) -> Result<Option<Devices>, ServerRoleError> {
     // A device needs a local address, or it would clash with the kernel's fallback device (tunl0,
     // sit0 or ip6tnl0).
     let add = |name, kind| {
-        network::add_tunnel(name, kind).map_err(refused(format!("make the tunnel device {name}")))
+        network::ensure_tunnel(name, kind)
+            .map_err(refused(format!("make the tunnel device {name}")))
     };
     let devices = match host.local(plan.address) {
         None => None,
@@ -64,17 +65,39 @@ fn in_kernel(plan: &Plan, host: &HostNetwork) -> Result<Option<Devices>, ServerR
             } else if add(TUNNEL_DEVICE_6IN4, KernelTunnel::Sit(TUNNEL_LOCAL))? {
                 Some(Devices::IpipAndSit)
             } else {
-                network::remove_link(TUNNEL_DEVICE)
-                    .map_err(refused(format!("remove the link {TUNNEL_DEVICE}")))?;
                 None
             }
         }
         Some(IpAddr::V4(_)) => None,
     };
+    let needed = devices.map_or(&[][..], |it| names(Some(it)));
+    for name in [TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4] {
+        if !needed.contains(&name) {
+            network::remove_link(name).map_err(refused(format!("remove the link {name}")))?;
+        }
+    }
     Ok(devices)
 }
 
 impl TunnelEndpoint {
+    /// Opens the tunnel if necessary, and makes it admit the packets of `plan`.
+    pub(super) async fn serve(
+        &mut self,
+        plan: &Plan,
+        host: &HostNetwork,
+        rules: &Rules,
+    ) -> Result<(), ServerRoleError> {
+        match self {
+            Self::None => *self = open(plan, host, rules).await?,
+            Self::Kernel(devices) => rules.install(plan, host, Some(*devices)).await?,
+            Self::Process(decapsulator) => {
+                decapsulator.set_filter(Filter::new(&plan.vips, &plan.atms))?;
+                rules.install(plan, host, None).await?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn in_kernel(&self) -> Option<Devices> {
         match self {
             Self::Kernel(devices) => Some(*devices),

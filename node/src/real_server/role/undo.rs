@@ -18,10 +18,21 @@ struct Undone {
     failures: Vec<String>,
 }
 
+/// Undoes all changes, and deletes the file if that succeeds.
+pub(super) async fn undo_journal(
+    journal_file: &JournalFile,
+    journal: &Journal,
+    tables: &Tables,
+) -> Result<Vec<String>, ServerRoleError> {
+    let done = undo_changes(journal_file, journal, tables).await?;
+    journal_file.remove().await?;
+    Ok(done)
+}
+
 /// Removes the addresses, the tunnel and the nftables tables, and then restores the sysctls. This
 /// order ensures that the host never answers ARP for a VIP. Missing items are ignored, and a
-/// failure does not stop the remaining steps. The file is deleted only if all of them succeed.
-pub(super) async fn undo_journal(
+/// failure does not stop the remaining steps.
+pub(super) async fn undo_changes(
     journal_file: &JournalFile,
     journal: &Journal,
     tables: &Tables,
@@ -77,7 +88,6 @@ pub(super) async fn undo_journal(
         let path = journal_file.path().to_path_buf();
         return Err(ServerRoleError::Incomplete { path, failures });
     }
-    journal_file.remove().await?;
     Ok(done)
 }
 

@@ -33,7 +33,7 @@ const GROUPS: [MulticastGroup; 4] = [
 pub enum Drift {
     /// Calls for [`ServerRole::repair_sysctls`].
     Sysctls,
-    /// The named item can only be restored by restarting the role.
+    /// The named item can only be restored by a new [`start`](super::start).
     NeedsRestart(String),
 }
 
