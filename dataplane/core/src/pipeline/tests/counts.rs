@@ -123,12 +123,16 @@ fn history(steps: &[Step], has_lists: bool) -> Vec<(Option<Verdict>, Vec<u16>)> 
             Step::Send(port, flags, data) => {
                 verdict = Some(pair.active.packet(&tcp(port, QUORUM, flags, data)));
             }
-            Step::List(bits) if has_lists => {
+            Step::List(bits) => {
                 for atm in [&mut pair.active, &mut pair.backup] {
-                    list(atm, QUORUM, (1..5).filter(|port| bits >> port & 1 == 1));
+                    // A list wakes the forwarder, which then also ends what has just expired.
+                    atm.tick();
+                    atm.sleep(Duration::ZERO);
+                    if has_lists {
+                        list(atm, QUORUM, (1..5).filter(|port| bits >> port & 1 == 1));
+                    }
                 }
             }
-            Step::List(_) => pair.active.sleep(Duration::ZERO),
             Step::Sleep(seconds) => pair.sleep(seconds * SECOND),
             Step::Crowd(last) => {
                 for port in crowd.by_ref().take(28) {
