@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use self::probe_path::ProbePathState;
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
+use crate::cluster::peer::replies::Replies;
 use crate::host::{self, Programs, Run};
 
 /// The maximum number of concurrent built-in checks in each of the two pools, for responsive and
@@ -48,6 +49,7 @@ pub(super) struct Checks {
     addresses: Vec<IpAddr>,
     open_path: OpenPath,
     path: Arc<Mutex<ProbePathState>>,
+    pub(super) replies: Arc<Replies>,
 }
 
 /// Opens the probe path on first use.
@@ -114,6 +116,7 @@ impl Checks {
         open_path: OpenPath,
         programs: Programs,
         pinger: Pinger,
+        replies: Arc<Replies>,
     ) -> Self {
         let descriptors = host::descriptors_max() / DESCRIPTORS_PART;
         Self {
@@ -125,6 +128,7 @@ impl Checks {
             addresses,
             open_path,
             path: Arc::default(),
+            replies,
         }
     }
 
@@ -593,7 +597,13 @@ mod tests {
             ),
         ] {
             let open = || Err(io::Error::other("no TUN"));
-            let checks = Checks::new(vec![own], Arc::new(open), programs(), Pinger::default());
+            let checks = Checks::new(
+                vec![own],
+                Arc::new(open),
+                programs(),
+                Pinger::default(),
+                Arc::default(),
+            );
             assert_eq!(checks.probe_path_error(), None);
             assert_eq!(
                 checks.check(&service, &mut History::default()).await,
@@ -605,7 +615,13 @@ mod tests {
 
     async fn run_locally(check: Check) -> Result<(), CheckError> {
         let open = || unreachable!("no VIP is asked");
-        let checks = Checks::new(Vec::new(), Arc::new(open), programs(), Pinger::default());
+        let checks = Checks::new(
+            Vec::new(),
+            Arc::new(open),
+            programs(),
+            Pinger::default(),
+            Arc::default(),
+        );
         let spec = local(check, None);
         checks.check(&spec, &mut History::default()).await.map(drop)
     }

@@ -14,6 +14,23 @@ pub(super) enum CheckError {
     Local(Reason),
 }
 
+impl CheckError {
+    /// Returns true if the server has replied in a way that clients could also get, if only with an
+    /// error or a reset.
+    pub(super) const fn was_answered(&self) -> bool {
+        let Self::Failed(reason) = self else {
+            return false;
+        };
+        matches!(
+            reason,
+            Reason::Protocol(_)
+                | Reason::Connect(_)
+                | Reason::WrongSource { .. }
+                | Reason::NotAtVip { .. }
+        )
+    }
+}
+
 /// The cause of a [`CheckError`]. The strings are error messages from the kernel, a built-in check
 /// or an external program.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]

@@ -11,7 +11,8 @@ use model::state::State;
 
 use super::prober::Prober;
 use crate::cluster::Node;
-use crate::cluster::monitor::{Finding, Kind, wire};
+use crate::cluster::monitor::{Finding, Kind};
+use crate::cluster::peer::replies::{Source, only_to_others};
 
 /// The interval between comparisons while this ATM's results differ from the others'.
 pub(super) const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,7 +26,7 @@ pub(super) fn compare(
 ) -> bool {
     let (name, monitor) = (&node.local.name, &node.local.monitor);
     // Without a log the verdicts are stale. Losing all servers is a fault of its own.
-    let is_compared = node.has_leader() && !node.bypasses_log() && !prober.sees_all_down();
+    let is_compared = node.has_leader() && !node.bypasses_log() && !prober.gets_no_reply();
     let (mut findings, mut vips) = (Vec::new(), BTreeSet::new());
     node.read(|state| {
         let failures = prober.failures().filter(|_| is_compared);
@@ -45,13 +46,8 @@ pub(super) fn compare(
 
     // The checks pass despite a silent VIP, because they fall back to the servers' own addresses.
     let (silent, longest) = (prober.checks.silent_vips(), grace(fresh_for.values().max()));
-    let statuses = node.local.peer_table.statuses();
-    let peers = statuses.iter().map(|it| wire::read(it));
-    let serving = peers.filter(|it| it.fault().is_none());
-    let serving = Vec::from_iter(serving.map(|it| it.fitness()));
-    let own = silent
-        .iter()
-        .find(|vip| serving.iter().any(|it| !it.impaired.contains(vip)));
+    let replying = only_to_others(&node.local.peer_table.statuses());
+    let own = (silent.iter()).find(|vip| replying.contains(&Source::Vip(**vip)));
     if let Some(vip) = own {
         let why = format!(
             "the servers reply at {vip} to other ATMs, but not to {name}: check that its tunnel \
@@ -75,8 +71,8 @@ pub(super) fn compare(
     differs
 }
 
-/// Returns the time within which the other ATMs see a real failure and report it: about one check.
-fn grace(fresh_for: Option<&Duration>) -> Duration {
+/// Returns the time within which every ATM sees a real change and reports it: about one check.
+pub(super) fn grace(fresh_for: Option<&Duration>) -> Duration {
     REPORT_INTERVAL.max(fresh_for.copied().unwrap_or_default() / 2)
 }
 

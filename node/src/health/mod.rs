@@ -53,6 +53,7 @@ use tracing::{debug, info};
 
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
+use crate::cluster::peer::replies::{Source, only_to_others};
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
 use crate::timing::poll_interval;
@@ -387,20 +388,33 @@ impl HealthTask {
         dataplane.set_log_bypass(bypass).await;
     }
 
-    /// Tells the monitor whether this ATM can reach any server, and which checks it cannot run.
+    /// Tells the monitor whether the servers reply only to other ATMs, and which checks it cannot run.
     fn sample_conditions(&mut self) {
-        let is_isolated = self.prober.sees_all_down();
-        self.is_cut_off &= is_isolated;
-        // If the servers really are down, the other ATMs detect it while a result is fresh. The
-        // active ATM waits twice as long, so that it does not switch over to one that has yet to.
-        let longest = self.fresh_for.values().max().filter(|_| !self.is_cut_off);
-        let grace = longest.map_or(Duration::ZERO, |it| {
-            *it * (1 + u32::from(self.judging.is_some()))
-        });
-        // The failures may have begun just after the previous sample.
-        let finding = Finding::default().with_grace(grace.saturating_sub(REPORT_INTERVAL));
-        let monitor = &self.node.local.monitor;
-        monitor.observe(Kind::NoServers, is_isolated.then_some(finding));
+        let (local, is_silent) = (&self.node.local, self.prober.gets_no_reply());
+        match is_silent {
+            true => local.replies.note_silence(Source::AnyServer, SILENCE_MAX),
+            false => local.replies.end_silence(Source::AnyServer),
+        }
+        // The judge's evidence lapses once the servers fail for the other ATMs too.
+        self.is_cut_off = self.is_cut_off
+            && is_silent
+            && self.node.read(|state| {
+                let mut failures = self.prober.failures();
+                failures.any(|(target, _)| !state.health().is_down(target))
+            });
+        let is_isolated =
+            is_silent && only_to_others(&local.peer_table.statuses()).contains(&Source::AnyServer);
+        // Another ATM may just be the first to see a server return.
+        let grace = match self.is_cut_off {
+            true => Duration::ZERO,
+            false => local_failures::grace(self.fresh_for.values().max()) + REPORT_INTERVAL,
+        };
+        let finding = Finding::default().with_grace(grace);
+        let monitor = &local.monitor;
+        monitor.observe(
+            Kind::NoServers,
+            (is_isolated || self.is_cut_off).then_some(finding),
+        );
         self.differs = local_failures::compare(&self.node, &self.prober, &self.fresh_for);
         let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
         for (target, reason) in self.prober.unable() {

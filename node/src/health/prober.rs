@@ -18,6 +18,7 @@ use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
 use crate::cluster::Node;
+use crate::cluster::peer::replies::Source;
 use crate::forwarding::dataplane::Dataplane;
 
 /// The capacity of the result queue. Checks wait while it is full.
@@ -106,6 +107,8 @@ struct LastCheck {
     /// The role that the latest check found, if it passed and the service has a single writer.
     role: Option<Role>,
     passed_at_vip: bool,
+    /// True if the server has replied to the latest check, even wrongly.
+    was_answered: bool,
     /// True unless the latest check passed in the way that clients take.
     is_doubtful: bool,
 }
@@ -123,7 +126,13 @@ impl Prober {
         let opener = Arc::clone(&dataplane);
         let open_path = Arc::new(move || opener.probe_path());
         Self {
-            checks: Checks::new(own, open_path, node.programs.clone(), Pinger::new(pings)),
+            checks: Checks::new(
+                own,
+                open_path,
+                node.programs.clone(),
+                Pinger::new(pings),
+                Arc::clone(&node.local.replies),
+            ),
             dataplane,
             me: node.id.0,
             thread,
@@ -218,6 +227,7 @@ impl Prober {
             return false;
         }
         let is_doubtful = result.outcome.is_err() || passed_at_vip != spec.vip.is_some();
+        let was_answered = was_answered(&result.outcome);
         let outcome = match result.outcome {
             Ok(role) => Ok(role),
             Err(CheckError::Failed(_) | CheckError::NoResponse(_))
@@ -240,7 +250,7 @@ impl Prober {
         };
         let found = self.found.entry(target).or_default();
         let before = (found.streak.up(), found.role, found.is_doubtful);
-        found.is_doubtful = is_doubtful;
+        (found.is_doubtful, found.was_answered) = (is_doubtful, was_answered);
         found.at = self.clock.now().saturating_sub(result.ended.elapsed());
         found.passed_at_vip = passed_at_vip;
         found.streak.note(outcome.is_ok(), spec.rise, spec.fall);
@@ -287,15 +297,11 @@ impl Prober {
         roles.collect()
     }
 
-    /// Returns true if there is at least one result and no target is up.
-    pub(super) fn sees_all_down(&self) -> bool {
-        let mut statuses = self
-            .found
-            .values()
-            .filter(|found| found.was_started())
-            .filter_map(|found| found.streak.up())
-            .peekable();
-        statuses.peek().is_some() && !statuses.any(|is_up| is_up)
+    /// Returns true if a target is down, none is up, and no server replies at all.
+    pub(super) fn gets_no_reply(&self) -> bool {
+        let mut found = self.found.values().filter(|it| it.was_started());
+        found.clone().any(|it| it.streak.up() == Some(false))
+            && found.all(|it| it.streak.up() != Some(true) && !it.was_answered)
     }
 
     /// Returns the targets that are down for this ATM, each with the cause of its latest failure.
@@ -342,6 +348,10 @@ impl Prober {
     }
 }
 
+fn was_answered(outcome: &Result<Option<Role>, CheckError>) -> bool {
+    outcome.as_ref().err().is_none_or(CheckError::was_answered)
+}
+
 /// Checks one target periodically until the task is aborted.
 async fn check_forever(
     checks: Checks,
@@ -368,6 +378,10 @@ async fn check_forever(
         // The kernel routes the checks, and may know a route that the clients' packets cannot take.
         if outcome.is_ok() && dataplane.is_unreachable(spec.address) {
             outcome = Err(CheckError::Failed(Reason::NoRoute));
+        }
+        if was_answered(&outcome) {
+            checks.replies.note_reply(Source::AnyServer);
+            checks.replies.end_silence(Source::AnyServer);
         }
         failing_since = failing_since.or(Some(begun)).filter(|_| outcome.is_err());
         passes = if outcome.is_ok() {

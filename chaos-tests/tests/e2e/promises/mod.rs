@@ -22,6 +22,7 @@ mod p08_members;
 mod p08_planned_stops;
 mod p09_bad_input;
 mod p10_access;
+mod p11_blame;
 mod p11_clock_faults;
 mod p11_disk_faults;
 mod p11_every_shape;

@@ -46,23 +46,26 @@ fn an_atm_that_cannot_reach_clients_switches_over() {
         assert!(!log.contains(r#"service="" healthy=false"#), "{log}");
     }
 
-    // If all ATMs are equally faulty, the active one stays active.
+    // If no ATM reaches the servers, none is to blame, and the active one stays active.
     for other in &others {
         cluster.inject(Fault::CUT_CLIENTS, other);
     }
-    let none_is_ready = || {
-        cluster.wait_for("all are not ready", &others, SETTLE_MAX, |status| {
-            status.active.is_some() && status.atms.iter().all(|atm| !atm.fault.is_empty())
+    let none_is_blamed = || {
+        cluster.wait_for("only the servers are down", &others, SETTLE_MAX, |status| {
+            status.active.is_some()
+                && status.atms.iter().all(|atm| atm.fault.is_empty())
+                && status.servers.iter().all(|server| server.down.is_some())
         })
     };
-    let epoch = none_is_ready().unwrap().epoch;
+    let epoch = none_is_blamed().unwrap().epoch;
     let until = Instant::now() + Duration::from_secs(3);
     while Instant::now() < until {
-        assert_eq!(none_is_ready().unwrap().epoch, epoch);
+        assert_eq!(none_is_blamed().unwrap().epoch, epoch);
     }
     cluster.lab().heal_network().unwrap();
     cluster.wait_for_status("all are fit", &others, |status| {
         status.atms.iter().all(|atm| atm.fault.is_empty())
+            && status.servers.iter().all(|server| server.down.is_none())
     });
     cluster.assert_survived(lines);
 }

@@ -89,8 +89,8 @@ kinds! {
         .help("`nft` hangs on a host without BPF, and a new VIP or NAT server needs its rules.");
     NoServers = rule("no-servers", Fault)
         .says("no server answers it")
-        .help("No server has responded for two rounds of health checks. The ATM can still serve \
-               floating addresses.");
+        .help("Servers reply to the health checks of another ATM, but none replies to this one. It \
+               can still serve floating addresses.");
     Stopping = rule("stopping", NotReady)
         .says("its atmd is shutting down")
         .help("Nothing needs to be done.");

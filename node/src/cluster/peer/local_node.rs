@@ -22,6 +22,7 @@ use crate::cluster::monitor::{self, Kind, SharedMonitor};
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::HELLO_TIMEOUT;
+use crate::cluster::peer::replies::Replies;
 use crate::cluster::peer_table::PeerTable;
 use crate::cluster::planned_stop::PlannedStops;
 use crate::cluster::raft::{Atm, Raft, matched, membership};
@@ -51,6 +52,7 @@ pub(crate) struct LocalNode {
     pub(crate) start: Start,
     pub(crate) monitor: Arc<SharedMonitor>,
     pub(crate) peer_table: PeerTable,
+    pub(crate) replies: Arc<Replies>,
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
     pub(crate) tie_breaker: Mutex<Option<TieBreakerStatus>>,
     /// A sample of the clients that this ATM has served.
@@ -159,6 +161,7 @@ impl LocalNode {
             incarnation,
             start,
             peer_table: PeerTable::default(),
+            replies: Arc::default(),
             tie_breaker: Mutex::default(),
             recent_clients: Mutex::default(),
             endpoints: Mutex::default(),
@@ -269,6 +272,7 @@ impl LocalNode {
             interfaces: self.ifaces.iter().map(iface_to).collect(),
             callee: String::new(),
             new_addresses: self.new_addresses.announced(),
+            silences: self.replies.ask(),
             was_damaged: self.was_damaged(),
             is_stopping: self.stops.is_own(),
         }
@@ -506,6 +510,7 @@ impl LocalNode {
         if is_authorized {
             reply.recent_clients.clone_from(&self.recent_clients.lock());
             reply.endpoints.clone_from(&self.endpoints.lock());
+            reply.replied = self.replies.answer(&request.silences);
             reply.tie_breaker = tie_breaker.as_ref().map(address_to).unwrap_or_default();
         }
         let Some(part) = self.participation.get() else {

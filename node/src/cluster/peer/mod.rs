@@ -7,6 +7,7 @@ pub(crate) mod datagrams;
 pub(crate) mod identity;
 pub(crate) mod local_node;
 pub(crate) mod peers;
+pub(crate) mod replies;
 pub(crate) mod service;
 #[cfg(test)]
 mod tests;

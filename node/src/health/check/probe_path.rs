@@ -9,6 +9,7 @@ use dataplane::ProbePath;
 use model::health::{Check, CheckSpec};
 
 use super::{CheckError, Checks, Reason, not_at_vip};
+use crate::cluster::peer::replies::Source;
 use crate::host::workers::{block_in_place, lock_in_place};
 
 /// The delay before retrying a probe path that could not be opened.
@@ -28,9 +29,6 @@ pub(super) struct ProbePathState {
     /// The VIPs that cannot currently be checked, each with the reason. The `bool` in the key is
     /// true if the server is on this host.
     lacking: BTreeMap<(IpAddr, bool), String>,
-    /// The VIPs in `lacking` at which no remote server replies, although the path is open. Each
-    /// entry has an expiry time, because its servers may stop or be removed.
-    silent: BTreeMap<IpAddr, Instant>,
     /// The time of the last reply from a VIP, per [`kind`] of path.
     worked: BTreeMap<(&'static str, bool), Instant>,
 }
@@ -60,10 +58,11 @@ impl Checks {
     pub(super) fn note_reply(&self, spec: &CheckSpec, vip: IpAddr) {
         let mut path = lock_in_place(&self.path);
         path.lacking.remove(&(vip, self.is_local(spec)));
+        self.replies.note_reply(Source::Vip(vip));
         // A reply from a local server does not cross the network, so it proves nothing about the
         // path to other servers.
         if !self.is_local(spec) {
-            path.silent.remove(&vip);
+            self.replies.end_silence(Source::Vip(vip));
             path.worked.insert(kind(spec, vip), Instant::now());
         }
     }
@@ -92,15 +91,15 @@ impl Checks {
         let peers = path.worked.get(&kind(spec, vip));
         if has_path && peers.is_some_and(|at| *at > since) {
             path.lacking.remove(&(vip, self.is_local(spec)));
-            path.silent.remove(&vip);
+            self.replies.end_silence(Source::Vip(vip));
             return Err(not_at_vip(spec, vip, why));
         }
         if has_path {
             let why = format!("no server answers at {vip} by {method}: {why}");
             path.lacking.insert((vip, self.is_local(spec)), why);
-            let until = Instant::now() + spec.fresh_for();
-            path.silent
-                .extend((!self.is_local(spec)).then_some((vip, until)));
+            if !self.is_local(spec) {
+                (self.replies).note_silence(Source::Vip(vip), spec.fresh_for());
+            }
             // Recreate the probe path, in case another program has reconfigured the TUN device.
             // That interrupts all checks at VIPs, so a single lost check is no reason.
             let is_due = |at: Instant| at.max(since).elapsed() >= RECREATE_AFTER;
@@ -114,14 +113,12 @@ impl Checks {
     pub(in crate::health) fn keep(&self, vips: &BTreeSet<IpAddr>) {
         let mut path = lock_in_place(&self.path);
         path.lacking.retain(|(vip, _), _| vips.contains(vip));
-        path.silent.retain(|vip, _| vips.contains(vip));
+        self.replies.keep(vips);
     }
 
     /// Returns the VIPs at which no server replies, although some do at their own addresses.
     pub(in crate::health) fn silent_vips(&self) -> BTreeSet<IpAddr> {
-        let (silent, now) = (&mut lock_in_place(&self.path).silent, Instant::now());
-        silent.retain(|_, until| now < *until);
-        silent.keys().copied().collect()
+        self.replies.silent_vips()
     }
 
     /// Returns the probe address that reaches `vip` on the server in `spec`, or `None` if the probe
@@ -134,8 +131,8 @@ impl Checks {
             Err(why) => {
                 path.lacking.insert((vip, self.is_local(spec)), why);
                 // A VIP stays silent while the path is recreated.
-                if let Some(until) = path.silent.get_mut(&vip) {
-                    *until = Instant::now() + spec.fresh_for();
+                if self.replies.is_silent(Source::Vip(vip)) {
+                    (self.replies).note_silence(Source::Vip(vip), spec.fresh_for());
                 }
                 None
             }
