@@ -23,7 +23,9 @@ fn start_lab() -> Option<Hosts> {
 /// of an ip6tnl device.
 fn state(lab: &Hosts) -> BTreeSet<String> {
     let snapshot = lab.snapshot();
-    let lines = snapshot.lines();
+    // A device that stays keeps its other IPv6 settings when IPv6 is turned off there.
+    let matters = |it: &&str| !it.contains("ipv6/conf/atmtun0") || it.contains("disable_ipv6");
+    let lines = snapshot.lines().filter(matters);
     let lines = lines.filter_map(|line| line.split(" permaddr ").next());
     let unnumbered = |line: &str| line.trim_start_matches(char::is_numeric).to_owned();
     lines.map(unnumbered).collect()
