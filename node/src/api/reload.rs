@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use model::config::origin::Origin;
 use model::ids::ConfigNumber;
 use model::state::State;
+use model::state::origin::Origin;
 use proto::admin::v1;
 use proto::admin::v1::admin_service_server::AdminService as _;
 use serde::{Deserialize, Serialize};

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::config::origin::Origin;
 use model::ids::ConfigNumber;
 use model::state::State;
+use model::state::origin::Origin;
 use proto::admin::v1;
 use tonic::Status;
 

@@ -7,6 +7,5 @@ pub mod entries;
 pub(crate) mod names;
 pub(crate) mod numbering;
 pub(crate) mod offers;
-pub mod origin;
 pub mod parts;
 pub(crate) mod version;

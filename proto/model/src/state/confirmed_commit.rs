@@ -7,9 +7,9 @@ use conf::Config;
 
 use crate::command::{Refusal, Response};
 use crate::config::entries::ConfirmedCommit;
-use crate::config::origin::REVERT;
 use crate::health::EventKind;
 use crate::ids::ConfigNumber;
+use crate::state::origin::REVERT;
 use crate::state::{ConfigVersion, State};
 
 impl State {

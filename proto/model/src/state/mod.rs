@@ -11,6 +11,7 @@ pub mod fork;
 pub mod invariants;
 mod leases;
 pub mod merge;
+pub mod origin;
 pub(crate) mod records;
 pub mod snapshot;
 pub mod stored;
