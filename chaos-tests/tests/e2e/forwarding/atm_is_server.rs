@@ -75,11 +75,12 @@ fn configuration(layout: &Layout) -> String {
         writeln!(text, " Server on-atm{atm} {address} {method}").unwrap();
     }
     writeln!(text, " Server alone {} tunnel", (layout.server)(14)).unwrap();
-    text += "EndServers\nServerPool pool\n";
+    text += "EndServers\nServerPool pool fall=1\n";
     for server in ["on-atm1", "on-atm2", "on-atm3", "alone"] {
         writeln!(text, " AddServer {server} lines/1 http/1 closed/1").unwrap();
     }
     // Infrequent checks keep the servers in rotation on a busy machine.
+    text += " CheckServerFrequency 30\n CheckServerTimeout 10\n CheckPortTimeout 10\n";
     text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     for atm in 1..=3 {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();

@@ -61,11 +61,12 @@ fn configuration(at: fn(Ipv4Addr) -> IpAddr) -> String {
         let (own, source) = (at(address), source.unwrap_or_default());
         writeln!(text, " Server by{port} {own} {method}{source}").unwrap();
     }
-    text += "EndServers\nServerPool pool\n";
+    text += "EndServers\nServerPool pool fall=1\n";
     for (_, _, port) in SERVERS {
         let lines = if port == NAT_PORT { "" } else { "lines/1" };
         writeln!(text, " AddServer by{port} {lines} http{port}/1").unwrap();
     }
+    text += " CheckServerFrequency 30\n CheckServerTimeout 10\n CheckPortTimeout 10\n";
     text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     for atm in 1..=3 {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();

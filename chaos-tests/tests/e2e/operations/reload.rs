@@ -77,6 +77,7 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     reload("serv1").unwrap();
 
     // `config apply` knows the base of an ATM's own file too, and has the same rule.
+    wait_for(5, false);
     assert_success(cluster.apply("atm1", &file(6), &[]));
     wait_for(6, false);
     let stale = file(4).replace("255.255.255.0", "255.0.0.0");

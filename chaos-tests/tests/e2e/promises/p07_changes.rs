@@ -3,6 +3,7 @@
 use std::fs;
 
 use chaos_tests::cluster::patient_configuration;
+use chaos_tests::lab::{ATMD, program};
 
 use crate::common::assert_success;
 use crate::fixture::{Spec, start};
@@ -84,4 +85,18 @@ fn only_a_file_follows_dns_and_a_retired_name_keeps_its_address() {
     expect(resolved, "app.invalid 10.1.0.12");
     let unknown = "sed s/app.invalid/new.invalid/ named.conf | atmctl config apply -";
     expect(unknown, "have no address: new.invalid");
+}
+
+#[test]
+fn a_service_that_cannot_work_founds_no_cluster() {
+    let broken = "Service broken udp:99 http\nEndServices";
+    let text = patient_configuration(1, 1).unwrap();
+    let cluster = start!(Spec::file(text.replace("EndServices", broken)).daemon(None));
+    let checked = cluster.run_script("atm1", "atmctl config check clusterserver.conf 2>&1");
+    assert!(checked.contains("error[tcp-only-agent]"), "{checked}");
+    let settings = cluster.file("atm1", "atmd.toml");
+    let argv = [program(ATMD).unwrap(), "--config".into(), settings];
+    let argv = argv.iter().map(|it| it.to_string_lossy());
+    cluster.host("atm1").spawn(ATMD, argv, &[]).unwrap();
+    cluster.wait_for_log("atm1", "has a service that cannot work");
 }

@@ -36,8 +36,14 @@ fn change(state: &mut State, change: PartChange) -> Response {
     apply(state, Control::ChangePart(Box::new(change)))
 }
 
+/// Gives `text` the values that it had when the stored form was recorded.
 fn version(text: &str) -> Control {
-    Control::apply_text(text, [].into(), None, "test").unwrap()
+    let written_out = conf::keep_former_defaults(text, text);
+    let mut control = Control::apply_text(written_out, [].into(), None, "test").unwrap();
+    if let Control::ApplyConfig { version, .. } = &mut control {
+        text.clone_into(&mut version.source);
+    }
+    control
 }
 
 fn nothing() -> PartChange {
