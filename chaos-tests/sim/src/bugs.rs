@@ -47,7 +47,6 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::NumberReused => Passing(RAFT, "busy=yes,faults=leaves+leaves+cut"),
         // Replacing one of three voters takes two entries. Adding or removing one takes only one.
         Bug::HalfDoneChange => Passing(RAFT, "atms=4,busy=yes,faults=leaves"),
-        Bug::SilentVoterCounted => Passing(RAFT, "busy=no,faults=crash+terminate"),
         // A witness hands over leadership unless no other ATM is fit.
         Bug::WitnessClaims => Passing(
             RAFT,

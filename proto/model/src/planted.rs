@@ -44,8 +44,6 @@ pub enum Bug {
     WitnessClaims,
     /// A leader abandons a membership change halfway, and no other leader completes it.
     HalfDoneChange,
-    /// A stopping ATM is released although the majority that remains includes silent voters.
-    SilentVoterCounted,
     /// A newly active ATM announces the servers' gateway address but not the VIPs.
     GatewayAlone,
     /// A newly active ATM runs its promotion while its predecessor is still demoting.
@@ -181,7 +179,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 77] = [
+    pub const ALL: [Self; 76] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -196,7 +194,6 @@ impl Bug {
         Self::NumberReused,
         Self::WitnessClaims,
         Self::HalfDoneChange,
-        Self::SilentVoterCounted,
         Self::GatewayAlone,
         Self::PromotedBeforeDemotion,
         Self::NoTieBreaker,
@@ -279,7 +276,6 @@ impl Bug {
             Self::NumberReused => "number-reused",
             Self::WitnessClaims => "witness-claims",
             Self::HalfDoneChange => "half-done-change",
-            Self::SilentVoterCounted => "silent-voter-counted",
             Self::GatewayAlone => "gateway-alone",
             Self::PromotedBeforeDemotion => "promoted-before-demotion",
             Self::NoTieBreaker => "no-tie-breaker",

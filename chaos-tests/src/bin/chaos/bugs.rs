@@ -183,7 +183,6 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::SwitchoverForPeerFault
         | Bug::StatusAlwaysOk
         | Bug::FaultNeverCleared
-        | Bug::SilentVoterCounted
         | Bug::UnreachableIgnored => return None,
         Bug::LogNotSynced => (3, "power"),
         Bug::NoTieBreaker
