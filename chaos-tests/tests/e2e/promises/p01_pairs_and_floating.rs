@@ -140,6 +140,8 @@ fn of_two_atms_that_both_serve_one_stops_when_they_hear_each_other() {
     wait_until_active(&cluster, &backup);
     wait_until_active(&cluster, &active);
     cluster.lab().heal_link(&active).unwrap();
+    // The ATMs can call each other a moment before the earlier epoch ends.
+    cluster.wait_for_status("the end of the split", &[&active], |status| !status.alone);
     cluster.wait_until_whole();
     cluster.watch();
     cluster.assert_serves();
