@@ -59,7 +59,6 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::RenewalsIgnored => Passing(PAIR, "faults=partition-and-silence"),
         Bug::NoAddressProbe => Passing(PAIR, "hosts=1,faults=foreign-host"),
         Bug::RunningAtmIgnored => Passing(PAIR, "hosts=1,pace=serial,faults=short-arp"),
-        Bug::RenewalNotRouted => Passing(PAIR, "pace=serial,faults=isolated-ports"),
         Bug::NoYield => Passing(PAIR, "faults=split"),
         Bug::LoneVoterIgnored => Passing(PAIR, "pace=serial,faults=stop+silent"),
         Bug::EpochReused => Passing(PAIR, "faults=restart-alone"),

@@ -58,8 +58,6 @@ pub enum Bug {
     NoAddressProbe,
     /// A running ATM's reply for a VIP is taken for that of a switch's ARP cache.
     RunningAtmIgnored,
-    /// A renewal is only broadcast, and not sent through the tie-breaker.
-    RenewalNotRouted,
     /// Two ATMs that serve alone both continue after receiving each other's beacons.
     NoYield,
     /// A leader claims the VIPs although a voter reports serving alone.
@@ -179,7 +177,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 76] = [
+    pub const ALL: [Self; 75] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -201,7 +199,6 @@ impl Bug {
         Self::RenewalsIgnored,
         Self::NoAddressProbe,
         Self::RunningAtmIgnored,
-        Self::RenewalNotRouted,
         Self::NoYield,
         Self::LoneVoterIgnored,
         Self::EpochReused,
@@ -283,7 +280,6 @@ impl Bug {
             Self::RenewalsIgnored => "renewals-ignored",
             Self::NoAddressProbe => "no-address-probe",
             Self::RunningAtmIgnored => "running-atm-ignored",
-            Self::RenewalNotRouted => "renewal-not-routed",
             Self::NoYield => "no-yield",
             Self::LoneVoterIgnored => "lone-voter-ignored",
             Self::EpochReused => "epoch-reused",

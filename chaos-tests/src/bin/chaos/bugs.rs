@@ -190,7 +190,6 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::RenewalsIgnored
         | Bug::NoAddressProbe
         | Bug::RunningAtmIgnored
-        | Bug::RenewalNotRouted
         | Bug::NoYield
         | Bug::LoneVoterIgnored
         | Bug::EpochReused
