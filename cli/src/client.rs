@@ -139,6 +139,16 @@ pub(crate) async fn follow<T>(
     try_endpoints(global, CallKind::Read, timeout, Deadline(None), call).await
 }
 
+/// Like [`read`], for a `call` that returns the beginning of a list. Also returns the endpoint.
+pub(crate) async fn first_part<T>(
+    global: &Global,
+    call: impl AsyncFn(Admin) -> Result<T, Status>,
+) -> Result<(T, Endpoint), CliError> {
+    let timeout = global.timeout_or(READ_TIMEOUT);
+    let deadline = Deadline(Some(timeout));
+    try_endpoints(global, CallKind::Read, timeout, deadline, call).await
+}
+
 /// Waits for the next part of a running stream, as long as for a read.
 pub(crate) async fn next_part<T>(
     global: &Global,

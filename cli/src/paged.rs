@@ -92,7 +92,7 @@ impl<P: Page> Paged<P> {
         call: impl AsyncFn(Admin) -> Result<Streaming<P>, Status>,
     ) -> Result<Self, CliError> {
         let left = usize::try_from(limit.unwrap_or(CONNECTIONS_MAX)).unwrap_or(usize::MAX);
-        let opened = client::follow(global, async |admin| {
+        let opened = client::first_part(global, async |admin| {
             let (stream, last) = (call(admin).await?, P::default());
             let mut pages = Pages { stream, last, left };
             Ok((pages.next().await?, pages))
