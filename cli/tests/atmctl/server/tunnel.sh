@@ -82,12 +82,12 @@ table inet atm_server {
     ip saddr @vips tcp flags & syn == syn tcp option maxseg size > 1440 tcp option maxseg size set 1440
     ip6 saddr @vips6 tcp flags & syn == syn tcp option maxseg size > 1420 tcp option maxseg size set 1420
   }
-  counter inner_destination { }
-  counter outer_source { }
   set atms {
     type ipv4_addr
     elements = { 10.1.0.1, 10.1.0.2 }
   }
+  counter inner_destination { }
+  counter outer_source { }
   chain steer {
     type filter hook input priority 1000000; policy accept;
     ip protocol 4 @th,128,32 { 0x0a010064 } ip saddr @atms ip daddr set 240.65.84.77 accept
