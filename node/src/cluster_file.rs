@@ -313,10 +313,12 @@ pub(crate) fn for_log(problems: &[Diagnostic], source: &str) -> String {
     let texts = Vec::from_iter(source.lines());
     let lines = problems.iter().map(|it| {
         let text = texts.get(it.line.wrapping_sub(1));
-        let text = text.filter(|text| !may_hold_secret(text, it));
-        let details = text.map_or(String::new(), |text| {
-            format!(": {}, in `{}`", it.message, text.trim())
-        });
+        let details = match text.filter(|text| !may_hold_secret(text)) {
+            None => String::new(),
+            // The line may be the rest of a comment that an editor has wrapped.
+            Some(_) if it.code == conf::Code::UnknownKeyword => format!(": {}", it.message),
+            Some(text) => format!(": {}, in `{}`", it.message, text.trim()),
+        };
         let severity = match it.severity {
             Severity::Error => "error",
             Severity::Warning => "warning",
@@ -329,15 +331,13 @@ pub(crate) fn for_log(problems: &[Diagnostic], source: &str) -> String {
     lines.collect::<String>() + "`atmctl config check FILE` shows the details"
 }
 
-/// Returns whether a line has a free text, or would have one without its `problem`.
-fn may_hold_secret(line: &str, problem: &Diagnostic) -> bool {
+/// Returns whether a line has a free text, or may have one whose `args=` is missing.
+fn may_hold_secret(line: &str) -> bool {
     let keyword = line.split_whitespace().next().unwrap_or_default();
     let takes_args = ["Notify", "Track", "Claim"]
         .iter()
         .any(|it| it.eq_ignore_ascii_case(keyword));
-    // The rest of a comment that an editor has wrapped is a sentence without a keyword.
-    let is_sentence = problem.code == conf::Code::UnknownKeyword;
-    takes_args || is_sentence || line.contains(['=', '"', '\'', '#']) || line.contains("://")
+    takes_args || line.contains(['=', '"', '\'', '#']) || line.contains("://")
 }
 
 /// A SHA-256 hash of a configuration that ignores comments and layout.
