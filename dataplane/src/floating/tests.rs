@@ -285,7 +285,7 @@ fn the_addresses_of_one_network_leave_without_promoting_each_other() {
         let group = SocketAddrNetlink::new(0, libc::RTMGRP_IPV4_IFADDR.cast_unsigned());
         rustix::net::bind(&changes, &group).unwrap();
         spec.addresses.iter_mut().for_each(|it| it.is_held = false);
-        put(&mut keeper, &spec);
+        assert_eq!(keeper.put(&spec).unwrap().failures, [""; 0]);
         let (mut kinds, mut message) = (Vec::new(), [0; 1024]);
         while recv(&changes, &mut message, RecvFlags::empty()).is_ok() {
             kinds.push(u16::from_ne_bytes([message[4], message[5]]));

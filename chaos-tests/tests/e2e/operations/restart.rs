@@ -110,7 +110,7 @@ fn kill_and_restart(cluster: &TestCluster, host: &str) {
 }
 
 #[test]
-fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orderly_end() {
+fn a_server_role_outlasts_kills_and_a_stop_until_it_is_cleaned_up() {
     let cluster = start!(Spec::new(3, 3).patient());
     let vip = cluster.vip().to_string();
     // The cluster can be ready before its servers have applied their plans.
@@ -132,10 +132,18 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     cluster.wait_for_flow(&lines);
     drop(lines);
 
-    // Kill the daemon again, so that the graceful shutdown must undo an earlier process's changes.
+    // Kill the daemon again, so that the clean-up must undo an earlier process's changes.
     kill_and_restart(&cluster, "serv1");
     wait_for_state(&cluster, "the server role once more", running);
-    cluster.lab().signal("serv1", ATMD, Signal::TERM).unwrap();
+    cluster.end("serv1");
+    assert!(
+        cluster
+            .shell("serv1", SETTINGS)
+            .contains(&format!("{vip}/32"))
+    );
+    cluster
+        .run_atmd("serv1", &[], &["--clean-up"])
+        .is(0, &["taken off lo"]);
     // Compare with the client host, which never had the server role. It differs only in its address
     // and the observer's interface.
     let client = cluster.host("client").address().to_string();
