@@ -47,6 +47,7 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::NumberReused => Passing(RAFT, "busy=yes,faults=leaves+leaves+cut"),
         // Replacing one of three voters takes two entries. Adding or removing one takes only one.
         Bug::HalfDoneChange => Passing(RAFT, "atms=4,busy=yes,faults=leaves"),
+        Bug::SilentVoterCounted => Passing(RAFT, "busy=no,faults=crash+terminate"),
         // A witness hands over leadership unless no other ATM is fit.
         Bug::WitnessClaims => Passing(
             RAFT,
@@ -59,6 +60,7 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::RenewalsIgnored => Passing(PAIR, "faults=partition-and-silence"),
         Bug::NoAddressProbe => Passing(PAIR, "hosts=1,faults=foreign-host"),
         Bug::RunningAtmIgnored => Passing(PAIR, "hosts=1,pace=serial,faults=short-arp"),
+        Bug::RenewalNotRouted => Passing(PAIR, "pace=serial,faults=isolated-ports"),
         Bug::NoYield => Passing(PAIR, "faults=split"),
         Bug::LoneVoterIgnored => Passing(PAIR, "pace=serial,faults=stop+silent"),
         Bug::EpochReused => Passing(PAIR, "faults=restart-alone"),

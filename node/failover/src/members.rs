@@ -230,9 +230,11 @@ impl MembershipView {
     /// [`next_step`](Self::next_step) will then not promote it.
     #[must_use]
     pub fn may_stop(&self, id: NodeId) -> bool {
+        let stays = |member: &MemberStatus| {
+            member.stays() || (planted::is(Bug::SilentVoterCounted) && !member.is_stopping)
+        };
         let is_needed = |voters: &BTreeSet<NodeId>| {
-            voters.contains(&id)
-                && self.select(voters, MemberStatus::stays).len() <= voters.len() / 2
+            voters.contains(&id) && self.select(voters, stays).len() <= voters.len() / 2
         };
         let member = self.members.get(&id);
         member.is_some_and(|member| member.is_stopping) && !self.voters.iter().any(is_needed)

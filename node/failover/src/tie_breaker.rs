@@ -565,7 +565,8 @@ impl TieBreakerRules {
     /// touch have no need for that, and spare the router their packets.
     fn is_routed(&self, lease: &LeaseRules, role: Role, now: Instant) -> bool {
         match role {
-            Role::Serves | Role::Wants => true,
+            Role::Serves => !planted::is(Bug::RenewalNotRouted),
+            Role::Wants => true,
             Role::Standby | Role::Leads => {
                 let contact = lease.member_contact();
                 contact.is_none_or(|at| at + self.lease <= now) || self.is_challenged(lease, now)

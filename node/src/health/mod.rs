@@ -388,7 +388,7 @@ impl HealthTask {
         dataplane.set_log_bypass(bypass).await;
     }
 
-    /// Tells the monitor whether the servers reply only to other ATMs, and which checks it cannot run.
+    /// Tells the monitor whether the servers reply only to other ATMs, and which checks cannot run.
     fn sample_conditions(&mut self) {
         let (local, is_silent) = (&self.node.local, self.prober.gets_no_reply());
         match is_silent {

@@ -44,6 +44,8 @@ pub enum Bug {
     WitnessClaims,
     /// A leader abandons a membership change halfway, and no other leader completes it.
     HalfDoneChange,
+    /// A stopping ATM is released although the majority that remains includes silent voters.
+    SilentVoterCounted,
     /// A newly active ATM announces the servers' gateway address but not the VIPs.
     GatewayAlone,
     /// A newly active ATM runs its promotion while its predecessor is still demoting.
@@ -58,6 +60,8 @@ pub enum Bug {
     NoAddressProbe,
     /// A running ATM's reply for a VIP is taken for that of a switch's ARP cache.
     RunningAtmIgnored,
+    /// A renewal is only broadcast, and not sent through the tie-breaker.
+    RenewalNotRouted,
     /// Two ATMs that serve alone both continue after receiving each other's beacons.
     NoYield,
     /// A leader claims the VIPs although a voter reports serving alone.
@@ -177,7 +181,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 75] = [
+    pub const ALL: [Self; 77] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -192,6 +196,7 @@ impl Bug {
         Self::NumberReused,
         Self::WitnessClaims,
         Self::HalfDoneChange,
+        Self::SilentVoterCounted,
         Self::GatewayAlone,
         Self::PromotedBeforeDemotion,
         Self::NoTieBreaker,
@@ -199,6 +204,7 @@ impl Bug {
         Self::RenewalsIgnored,
         Self::NoAddressProbe,
         Self::RunningAtmIgnored,
+        Self::RenewalNotRouted,
         Self::NoYield,
         Self::LoneVoterIgnored,
         Self::EpochReused,
@@ -273,6 +279,7 @@ impl Bug {
             Self::NumberReused => "number-reused",
             Self::WitnessClaims => "witness-claims",
             Self::HalfDoneChange => "half-done-change",
+            Self::SilentVoterCounted => "silent-voter-counted",
             Self::GatewayAlone => "gateway-alone",
             Self::PromotedBeforeDemotion => "promoted-before-demotion",
             Self::NoTieBreaker => "no-tie-breaker",
@@ -280,6 +287,7 @@ impl Bug {
             Self::RenewalsIgnored => "renewals-ignored",
             Self::NoAddressProbe => "no-address-probe",
             Self::RunningAtmIgnored => "running-atm-ignored",
+            Self::RenewalNotRouted => "renewal-not-routed",
             Self::NoYield => "no-yield",
             Self::LoneVoterIgnored => "lone-voter-ignored",
             Self::EpochReused => "epoch-reused",

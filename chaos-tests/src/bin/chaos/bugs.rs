@@ -183,6 +183,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::SwitchoverForPeerFault
         | Bug::StatusAlwaysOk
         | Bug::FaultNeverCleared
+        | Bug::SilentVoterCounted
         | Bug::UnreachableIgnored => return None,
         Bug::LogNotSynced => (3, "power"),
         Bug::NoTieBreaker
@@ -190,6 +191,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::RenewalsIgnored
         | Bug::NoAddressProbe
         | Bug::RunningAtmIgnored
+        | Bug::RenewalNotRouted
         | Bug::NoYield
         | Bug::LoneVoterIgnored
         | Bug::EpochReused
