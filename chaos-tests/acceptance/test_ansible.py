@@ -120,7 +120,8 @@ class Role(unittest.TestCase):
             self.assertEqual(self.play(fails=bad.split("/")[0]), [])
             self.edit("clusterserver.conf", bad, good)
         self.edit("clusterserver.conf", "web/1", "web/7")
-        self.assertEqual(self.play("--check", "--diff"), list(self.hosts))
+        # A server has no copy of the file.
+        self.assertEqual(self.play("--check", "--diff"), ["atm1", "atm2"])
         self.assertIn("+  AddServer serv1 web/7", self.output)
         self.assertEqual((self.traces(), self.ask("status")["config_version"]), (before, version))
 
