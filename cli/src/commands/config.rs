@@ -127,7 +127,7 @@ async fn rollback(
 ) -> Result<(), CliError> {
     let current = fetch(global, 0, false).await?;
     let pending = super::status::fetch(global).await?.pending_confirmation;
-    // Whoever names no target or the current version knows what is undone.
+    // A plain rollback undoes only the last version, and --expect-version names the current one.
     let has_seen_all = number.is_none() || expected.is_some();
     let previous = current.versions.iter().filter(|it| **it < current.version);
     let number = (number.or(pending.map(|it| it.reverts_to))).or(previous.max().copied());

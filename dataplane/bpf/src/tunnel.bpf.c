@@ -12,7 +12,7 @@ HELPER(long, redirect_neigh, __u32, void *, int, __u64);
 // `FILTERED_MARK` and `TUNNEL_LOCAL` in proto/model.
 #define FILTERED_MARK 0x40
 #define TUNNEL_LOCAL __builtin_bswap32(0xf041544d)
-// The most bytes that precede the IP header at a tc hook. Linux 5.10 keeps a tunnel's outer headers.
+// The most bytes before the IP header at a tc hook. Linux 5.10 keeps a tunnel's outer headers.
 #define LINK_LEN_MAX 128
 #define TCP_FLAGS 12
 #define MSS_OPTION 0x0402

@@ -82,8 +82,8 @@ fn find_losses<'a>(
     new: &'a str,
 ) -> Vec<String> {
     let [mut base, current, new] = [base, current, new].map(split);
-    // Whoever has a line that was added has seen it and may edit it, but may have missed what was
-    // changed in it since.
+    // A file with a line that was added after its base may edit that line, but must keep its
+    // later changes.
     let mut edited = Vec::from_iter(new.keys().filter(|key| {
         !base.contains_key(*key)
             && current

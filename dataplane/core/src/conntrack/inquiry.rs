@@ -34,7 +34,7 @@ impl Inquiry {
     }
 }
 
-/// What a client's limit means for its new connection.
+/// The verdict of `max-per-client=` on a client's new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     Admit,

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::cluster::peer::local_node::{address_from, address_to};
 use crate::timing::millis;
 
-/// Where a reply comes from.
+/// The source of a reply to a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
     AnyServer,
