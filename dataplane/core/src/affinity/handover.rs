@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use conf::Protocol;
 use model::Instant;
 use model::command::BATCH_CHANGES_MAX;
 use model::connections::handover::Handover;
@@ -29,9 +30,13 @@ pub(crate) struct Accounts {
 
 #[derive(Debug, Default)]
 struct Account {
+    is_udp: bool,
     /// The open and half-open connections without a record. More than a batch are not collected.
     records: Vec<(ConnectionKey, Binding)>,
     half_open: usize,
+    /// The single UDP exchanges, with the same limit. Any of them may be the start of a flow.
+    exchanges: Vec<(Binding, (ConnectionKey, Update))>,
+    /// Set if a closed connection or an exchange is in neither list.
     has_finished: bool,
 }
 
@@ -50,7 +55,11 @@ impl Accounts {
         self.updates
             .extend(updates.filter(|it| ids.contains(&it.0.service)));
         let tracked = services.iter().filter(|it| !it.hashing.has_untracked(now));
-        let mut added = BTreeMap::from_iter(tracked.map(|it| (it.id, Account::default())));
+        let begin = |service: &CompiledService| Account {
+            is_udp: service.protocol == Protocol::Udp,
+            ..Account::default()
+        };
+        let mut added = BTreeMap::from_iter(tracked.map(|it| (it.id, begin(it))));
         let unrecorded = &connections.unrecorded;
         // Nobody serves the address meanwhile, so stop scanning as early as possible.
         let mut left: u32 = added.keys().map(|id| unrecorded.count(*id)).sum();
@@ -65,7 +74,12 @@ impl Accounts {
             left -= 1;
             account.half_open += usize::from(entry.is_half_open());
             if !unrecorded.is_unfinished(id, entry) {
-                account.has_finished = true;
+                let is_listed = account.is_udp && account.exchanges.len() <= BATCH_CHANGES_MAX;
+                // An exchange needs its update, or the successor would take it for a whole flow.
+                match connections.first_update(id, now).filter(|_| is_listed) {
+                    Some(update) => account.exchanges.push((entry.binding, update)),
+                    None => account.has_finished = true,
+                }
             } else if account.records.len() <= BATCH_CHANGES_MAX {
                 account.records.push((entry.flow.key(), entry.binding));
                 self.updates.extend(connections.first_update(id, now));
@@ -103,7 +117,7 @@ impl Accounts {
     }
 
     /// Lists as many services as one log entry holds the records of. The others get unsynced
-    /// connections.
+    /// connections. Single UDP exchanges get only the room that is left.
     pub(crate) fn into_handover(mut self) -> Handover {
         let mut accounts = Vec::from_iter(self.services);
         accounts.sort_by_key(|(_, it)| it.records.len());
@@ -115,12 +129,22 @@ impl Accounts {
             updates: self.updates,
             ..Handover::default()
         };
-        for (id, account) in accounts {
-            if handover.records.len() + account.records.len() > BATCH_CHANGES_MAX {
-                break;
+        accounts.retain(|(_, account)| {
+            let fits = handover.records.len() + account.records.len() <= BATCH_CHANGES_MAX;
+            if fits {
+                handover.records.extend(&account.records);
             }
-            handover.records.extend(account.records);
-            match account.has_finished {
+            fits
+        });
+        accounts.sort_by_key(|(_, it)| it.exchanges.len());
+        for (id, account) in accounts {
+            let used = handover.records.len().max(handover.updates.len());
+            let fits = used + account.exchanges.len() <= BATCH_CHANGES_MAX;
+            for (binding, (key, update)) in account.exchanges.into_iter().filter(|_| fits) {
+                handover.records.push((key, binding));
+                handover.updates.push((key, update));
+            }
+            match account.has_finished || !fits {
                 true => handover.finished.push(id),
                 false => handover.recorded.push(id),
             }

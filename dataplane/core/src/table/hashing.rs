@@ -337,13 +337,17 @@ impl ServiceHashing {
         hashed_server: ServerId,
         now: Instant,
     ) -> bool {
-        let unsynced = self.activity.unsynced.filter(|it| !it.are_finished);
-        let unsynced = unsynced.map(|it| it.since);
-        let untracked = match self.protocol {
+        let unsynced = self.activity.unsynced;
+        let (unsynced, untracked) = match self.protocol {
             // A stray segment is no sign of a handshake.
-            Protocol::Tcp => self.activity.last_overflow,
-            Protocol::Udp => self.activity.last_untracked,
+            Protocol::Tcp => (
+                unsynced.filter(|it| !it.are_finished),
+                self.activity.last_overflow,
+            ),
+            // An exchange that a handover has left out may be the start of a flow.
+            Protocol::Udp => (unsynced, self.activity.last_untracked),
         };
+        let unsynced = unsynced.map(|it| it.since);
         let is_recent = |latest| now < latest + REPEAT_WINDOW;
         self.lasts(flow, hashed_server) || unsynced.max(untracked).is_some_and(is_recent)
     }

@@ -2,6 +2,7 @@
 
 use model::command::{BATCH_CHANGES_MAX, Control};
 use model::connections::handover::Handover;
+use model::connections::phase::Phase;
 use model::ha::ownership::AddressRole;
 
 use super::*;
@@ -32,6 +33,55 @@ fn only_finished_connections_are_left_without_a_record() {
     let handover = rig.forwarder.handover(rig.now);
     assert_eq!(recorded_ports(&handover), [1, 2, 3]);
     assert_eq!(handover.recorded, [STREAMS]);
+}
+
+/// Returns the handover after some SYNs, and one datagram of each of some UDP flows.
+fn handover_with(handshakes: usize, exchanges: usize) -> Handover {
+    let mut table = table_with(Scheduler::Maglev, &server_sets(ALL, ALL, 1));
+    table.connections_max = 128 * BATCH_CHANGES_MAX;
+    table.replicates_phases = true;
+    let mut rig = Rig::serving(table);
+    for port in (1..).take(handshakes) {
+        rig.forward(&segment(port, SYN, 0));
+    }
+    for port in (1..).take(exchanges) {
+        rig.forward(&datagram(port));
+    }
+    rig.forwarder.handover(rig.now)
+}
+
+#[test]
+fn udp_exchanges_are_handed_over_in_the_room_that_connections_leave() {
+    let handover = handover_with(BATCH_CHANGES_MAX - 2, 2);
+    assert_eq!(handover.recorded, [STREAMS, DATAGRAMS]);
+    let records = handover.records.iter().map(|(key, _)| key);
+    let records = Vec::from_iter(records.filter(|it| it.service == DATAGRAMS));
+    let starting = handover.updates.iter();
+    let starting = starting.filter(|it| it.0.service == DATAGRAMS && it.1.phase == Phase::Starting);
+    assert_eq!(records.len(), 2);
+    assert!(starting.map(|(key, _)| key).eq(records));
+
+    for (handshakes, exchanges) in [(BATCH_CHANGES_MAX - 2, 3), (1, 2 * BATCH_CHANGES_MAX)] {
+        let handover = handover_with(handshakes, exchanges);
+        assert_eq!(handover.records.len(), handshakes);
+        assert_eq!(handover.recorded, [STREAMS]);
+        assert_eq!(handover.finished, [DATAGRAMS]);
+    }
+}
+
+#[test]
+fn a_udp_flow_that_a_handover_has_left_out_keeps_its_server_as_after_a_crash() {
+    let hashing = Hashing {
+        are_unsynced_finished: true,
+        ..with_unsynced(server_sets(FEWER, ALL, 2))
+    };
+    let (mut rig, mut ports) = (Rig::hashing(&hashing), ports(0, 1));
+    rig.wait(7 * SECOND);
+    assert_eq!(rig.server_of(&datagram(ports.next().unwrap())), Some(1));
+    rig.wait(2 * SECOND);
+    assert_eq!(rig.packet(&datagram(ports.next().unwrap())), Verdict::Held);
+    rig.record();
+    assert_eq!(rig.last_server(), Some(0));
 }
 
 #[test]
