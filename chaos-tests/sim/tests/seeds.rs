@@ -25,11 +25,21 @@ fn a_pair_on_isolated_ports_has_one_owner() {
     check(shape, 1, 6000, &[("alone_ms", 1000)]);
 }
 
-/// On the second interface, each ATM is the other's only neighbour.
 #[test]
 fn isolated_ports_are_not_taken_for_dead_links() {
-    let run = "run --shape pair --seed 5 --ms 9000 --schedule tests/isolated_ports.json --verbose";
-    let output = sim(run);
+    expect_no_silent_link("--shape pair --ms 9000 --schedule tests/isolated_ports.json");
+}
+
+/// A beacon passes between two partitions, but no probe of the link does.
+#[test]
+fn a_short_break_between_partitions_is_no_sign_of_a_dead_link() {
+    let run = "--shape pair,churn=no,busy=no --ms 8000 --schedule tests/flapping_ports.json";
+    expect_no_silent_link(run);
+}
+
+/// On the second interface of a pair, each ATM is the other's only neighbour.
+fn expect_no_silent_link(arguments: &str) {
+    let output = sim(&format!("run --seed 5 --verbose {arguments}"));
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{log}");
     assert!(log.contains("serving alone"), "{log}");
@@ -86,6 +96,16 @@ fn connections_without_a_record_survive_two_crashes_while_servers_change() {
         ("ownerships", 3),
     ];
     check(shape, 1, 10_000, &counts);
+}
+
+/// Both bursts are unrecorded exchanges at the switchover, and are silent until over 8 s after it.
+/// The shape has a witness, because each backup relays a copy of a datagram, and five are a flow.
+#[test]
+fn udp_flows_survive_a_switchover_and_a_new_server() {
+    let shape = "simple,atms=3,witness=yes,udp=yes,scheduler=maglev,pings=no,busy=no,churn=no";
+    summaries(&format!(
+        "run --shape {shape} --ms 14000 --schedule tests/young_udp_flows.json"
+    ));
 }
 
 /// The schedule replaces a member and then crashes the leader. The leader restarts with the new
