@@ -53,12 +53,12 @@ impl Fence {
     }
 
     /// Adds `sources` and `links` to the fence. Fails with the reason if any cannot be fenced.
-    /// If another program evades the fence, that is also one of the `failures`.
+    /// If another program evades the fence, that is also one of the `blockers`.
     pub(super) fn extend(
         &mut self,
         sources: &Sources,
         links: &[&Link],
-        failures: &mut Vec<String>,
+        blockers: &mut Vec<String>,
     ) -> Result<(), String> {
         if sources.0.is_empty() {
             return Ok(());
@@ -79,7 +79,7 @@ impl Fence {
         for link in links {
             if let Err(error) = self.attached.ensure(kernel, link) {
                 let why = format!("it has no fence on {}: {error}", link.name);
-                failures.extend((error.kind() == io::ErrorKind::ResourceBusy).then(|| why.clone()));
+                blockers.extend((error.kind() == io::ErrorKind::ResourceBusy).then(|| why.clone()));
                 outcome = Err(why);
             }
         }

@@ -102,7 +102,9 @@ impl FloatingKeeper {
     /// Fails if the kernel's state cannot be read.
     pub fn put(&mut self, spec: &FloatingSpec) -> io::Result<FloatingReport> {
         let network = Network::read()?;
-        let mut failures = Vec::new();
+        let mut blockers = Vec::new();
+        let is_running = |name: &String| network.link(name).is_some_and(|link| link.running);
+        let mut has_links = self.interfaces.iter().all(is_running);
         let (mut sources, mut held, mut standby) = (Sources::default(), Vec::new(), Vec::new());
         self.links
             .retain(|address, _| spec.addresses.iter().any(|it| it.address == *address));
@@ -112,12 +114,13 @@ impl FloatingKeeper {
             let own_links: Vec<_> = own.map(|own| own.link).collect();
             // Fencing this address would cut off the host, or a keepalived that still uses it.
             if own_links.iter().any(|link| *link != LOOPBACK) {
-                failures.push(format!(
+                blockers.push(format!(
                     "another program has added {address}: remove it there"
                 ));
                 continue;
             }
             let link = self.choose_link(&network, wanted);
+            has_links &= link.is_ok();
             let no_ports = ServicePorts::default();
             let is_server = !own_links.is_empty();
             let open = if is_server {
@@ -135,25 +138,23 @@ impl FloatingKeeper {
             match place {
                 Ok(place) if wanted.is_held => held.push(place),
                 Ok(place) => standby.push(place),
-                Err(why) => failures.push(why),
+                Err(why) => blockers.push(why),
             }
         }
         let links = self.links_to_fence(&network, spec);
-        let unfenced = self.fence.extend(&sources, &links, &mut failures).err();
+        let unfenced = self.fence.extend(&sources, &links, &mut blockers).err();
         self.lifetime_s = if unfenced.is_some() {
             UNFENCED_LIFETIME_S
         } else {
             LIFETIME_S
         };
-        let mut refused = self.update(&network, &held, &spec.routes, &spec.rules)?;
-        // Many changes fail while a link is down. Omit those errors: the self-check reports the
-        // link.
-        let is_running = |name: &String| network.link(name).is_some_and(|link| link.running);
-        let has_links = self.interfaces.iter().all(is_running);
-        if held.is_empty() || has_links {
-            failures.append(&mut refused);
+        let mut failures = self.update(&network, &held, &spec.routes, &spec.rules)?;
+        // An owner's changes fail while a link is down or missing. Those errors would outlast their
+        // cause, which is a blocker or a finding of the self-check.
+        if !has_links && spec.addresses.iter().any(|it| it.is_held) {
+            failures.clear();
         }
-        let obstacles = match has_links && failures.is_empty() {
+        let obstacles = match has_links && blockers.is_empty() && failures.is_empty() {
             true => self
                 .takeover_check
                 .run(&network, standby, &spec.standby_routes),
@@ -165,6 +166,7 @@ impl FloatingKeeper {
         let all = spec.addresses.iter().map(|wanted| wanted.address);
         let absent = all.filter(|address| !self.added.keys().any(|it| it.address == *address));
         Ok(FloatingReport {
+            blockers,
             failures,
             obstacles,
             absent: absent.collect(),

@@ -37,7 +37,10 @@ pub struct FloatingAddress {
 /// The differences that remain between a [`FloatingSpec`] and the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FloatingReport {
-    /// An error message for each address, route or rule that differs from the spec.
+    /// An error message for each address that has no usable link or fence, or belongs to another
+    /// program. Unlike a failure, that shows whether or not the address is held.
+    pub blockers: Vec<String>,
+    /// An error message for each change of an address, a route or a rule that has failed.
     pub failures: Vec<String>,
     /// An error message for each address or route that the kernel would refuse in a takeover.
     pub obstacles: Vec<String>,

@@ -336,7 +336,30 @@ fn a_filter_that_the_fence_cannot_pass_makes_the_host_unfit() {
             "tc qdisc add dev e0 clsact; tc filter add dev e0 egress prio 1 u32 match u32 0 0 classid 1:1",
         );
         let report = start().0.put(&held("")).unwrap();
-        assert!(report.failures[0].contains("priority 1"), "{report:?}");
+        assert!(report.blockers[0].contains("priority 1"), "{report:?}");
+    });
+}
+
+#[test]
+fn a_missing_link_blocks_an_owner_and_a_backup_alike_and_is_no_failure() {
+    on_a_host(|| {
+        let (mut keeper, _kernel) = start();
+        let (active, mut standby) = (held("Route 10.5.0.0/16 via 10.0.0.2"), held(""));
+        for address in &mut standby.addresses {
+            address.is_held = false;
+        }
+        put(&mut keeper, &active);
+        shell("ip link del e0");
+        for spec in [&active, &standby] {
+            let report = keeper.put(spec).unwrap();
+            assert_eq!(report.failures, [""; 0]);
+            assert!(
+                report.blockers[0].ends_with("e0, which is missing"),
+                "{report:?}"
+            );
+        }
+        shell("ip link add name e0 type veth peer name e1");
+        assert_eq!(keeper.put(&standby).unwrap().blockers, [""; 0]);
     });
 }
 
@@ -350,8 +373,8 @@ fn refusals_and_a_missing_fence_are_reported() {
         let report = keeper.put(&held("Route 10.5.0.0/16 via 10.7.0.1")).unwrap();
         assert!(report.unfenced.unwrap().contains("`clsact`"));
         assert_eq!(report.absent, [ip(V4)]);
-        let [foreign, route] = &report.failures[..] else {
-            panic!("{:?}", report.failures);
+        let ([foreign], [route]) = (&report.blockers[..], &report.failures[..]) else {
+            panic!("{:?} {:?}", report.blockers, report.failures);
         };
         assert!(
             foreign.contains("another program has added 10.0.0.9"),

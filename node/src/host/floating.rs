@@ -72,7 +72,8 @@ impl KernelFloating {
         });
         // The task is cancelled only during runtime shutdown.
         let pass = pass.await.unwrap_or_else(|error| Err(error.into()));
-        let has_failed = !pass.as_ref().is_ok_and(|(it, _)| it.failures.is_empty());
+        let is_clean = |it: &FloatingReport| it.blockers.is_empty() && it.failures.is_empty();
+        let has_failed = !pass.as_ref().is_ok_and(|(it, _)| is_clean(it));
         let (report, interval) = pass.unwrap_or_else(|error| {
             // An ATM without floating addresses can serve despite this error.
             let failure = has_addresses.then(|| format!("it cannot read its network: {error}"));

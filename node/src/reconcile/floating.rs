@@ -231,6 +231,7 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
 /// Shows the outcome of a pass in `status`.
 fn publish(node: &Node, report: &FloatingReport) {
     let monitor = &node.local.monitor;
+    monitor.set(Kind::FloatingBlocked, report.blockers.first());
     monitor.set(Kind::FloatingObstacle, report.obstacles.first());
     // Only a host with BPF can be expected to have a fence.
     let has_bpf = node.engine.gate_dropped().is_some();

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{SETTLE_MAX, ServerService, steady_configuration};
+use chaos_tests::cluster::{SETTLE_MAX, ServerService, eventually, steady_configuration};
 use chaos_tests::lab::{Signal, read_configuration};
 use chaos_tests::nemesis::Fault;
 use conf::ForwardingMethod;
@@ -13,6 +13,25 @@ use crate::common::{ensure, require_lab, retry};
 use crate::fixture::{Spec, TestCluster, start};
 
 const SOON: Duration = Duration::from_millis(500);
+
+/// The fault ends with its cause, unlike a refusal by the kernel, which is held for 30 s.
+#[test]
+fn a_former_owner_is_fit_as_soon_as_its_missing_interface_is_back() {
+    let cluster = start!(Spec::healthy(3, 2).patient().floating());
+    cluster.wait_until_whole();
+    let (owner, backup) = cluster.active_and_backup();
+    cluster.shell(&owner, "ip link set eth0 down; ip link set eth0 name away");
+    cluster.wait_for_log(&owner, "belongs on eth0, which is missing");
+    cluster.wait_for_status("a successor", &[&backup], |it| it.active.is_some());
+    cluster.shell(&owner, "ip link set away name eth0; ip link set eth0 up");
+    let name = cluster.name_of(&owner);
+    let is_fit = || {
+        let status = cluster.status(&backup);
+        let atm = status.atm(&name).unwrap();
+        atm.reachable && atm.fault.is_empty()
+    };
+    eventually("a fit ATM", Duration::from_secs(15), is_fit).unwrap();
+}
 
 #[test]
 fn an_atm_that_cannot_reach_clients_switches_over() {

@@ -74,6 +74,11 @@ kinds! {
         .says("the other ATMs cannot call it: allow TCP port {detail} in its firewall")
         .help("A majority of the ATMs reach each other, but not this one. After a start or a \
                partition, their next query and then its own can each take a second.");
+    FloatingBlocked = rule("floating-blocked", Fault)
+        .says("{detail}")
+        .help("The link of a [floating address](operations/networks.md#floating-addresses) is \
+               missing, down or not in `interfaces`, or another program has added the address or \
+               evades its fence.");
     FloatingRefused = rule("floating-refused", Fault)
         .fall(HOLD_DOWN)
         .says("{detail}")

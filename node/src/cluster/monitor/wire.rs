@@ -60,7 +60,7 @@ mod legacy {
     use super::{address_from, address_to};
 
     /// The first kind of each need stands for it. Any other fault is sent as a tracked check.
-    const NEEDS: [(Kind, Need); 20] = [
+    const NEEDS: [(Kind, Need); 21] = [
         (Kind::Ineligible, Need::Permission),
         (Kind::NoIpv4, Need::Ipv4),
         (Kind::NoCarrier, Need::Link),
@@ -71,6 +71,7 @@ mod legacy {
         (Kind::PeerPortClosed, Need::PeerPort),
         (Kind::NoNewConnections, Need::PeerPort),
         (Kind::FloatingRefused, Need::Floating),
+        (Kind::FloatingBlocked, Need::Floating),
         (Kind::TrackedDown, Need::Tracked),
         (Kind::FirewallStuck, Need::Firewall),
         (Kind::NoServers, Need::Servers),
