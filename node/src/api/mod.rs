@@ -18,6 +18,7 @@ mod drill;
 mod errors;
 mod explain;
 mod fan_out;
+mod find_active;
 pub(crate) mod http;
 mod join;
 mod keys;

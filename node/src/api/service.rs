@@ -11,13 +11,13 @@ use trust::Keys;
 
 use super::audit::Audit;
 use super::lists::Pages;
-use super::relay::{self, Leadership, READ_TIMEOUT, remote};
+use super::relay::{self, remote};
 use super::renumbering::Renumbering;
 use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, drill,
-    errors, events, explain, keys, lists, parts, report, rotation, shared_lists, tokens, trace,
-    traffic,
+    errors, events, explain, find_active, keys, lists, parts, report, rotation, shared_lists,
+    tokens, trace, traffic,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -97,23 +97,7 @@ impl admin_service_server::AdminService for AdminService {
         &self,
         request: Request<v1::GetStatusRequest>,
     ) -> Result<Response<v1::GetStatusResponse>, Status> {
-        let api = self.api()?;
-        let obstacle = match relay::leadership(&api.node) {
-            Leadership::Other(leader) if !relay::is_relayed(&request) => {
-                let message = request.get_ref().clone();
-                let call = leader.relay(message, READ_TIMEOUT, remote!(get_status));
-                match call.await {
-                    Ok(reply) => return Ok(reply),
-                    Err(status) => Some(format!(
-                        "the leader could not be asked: {}",
-                        status.message()
-                    )),
-                }
-            }
-            Leadership::Unknown => Some("the ATMs have no leader".into()),
-            Leadership::Other(_) | Leadership::Mine => None,
-        };
-        let status = api.selected_status(obstacle, request.get_ref()).await;
+        let status = find_active::status(self.api()?, &request).await;
         status.map(Response::new)
     }
 

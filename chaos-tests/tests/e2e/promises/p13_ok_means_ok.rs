@@ -99,6 +99,32 @@ fn a_cluster_without_a_successor_or_with_separated_backups_is_not_whole() {
     expect(&cluster, Level::Ok, &[]);
 }
 
+/// Asks the active ATM for the status while it is paused, and resumes it after the takeover.
+fn ask_a_paused_leader(cluster: &TestCluster) {
+    cluster.wait_until_whole();
+    let (paused, backup) = cluster.active_and_backup();
+    let stopped = cluster.begin(Fault::STOP, &paused);
+    let successor = cluster.wait_for_status("a successor", &[backup], |it| it.active.is_some());
+    let status = thread::scope(|scope| {
+        let asked = scope.spawn(|| cluster.status(&paused));
+        thread::sleep(Duration::from_millis(500));
+        stopped.end();
+        asked.join().unwrap()
+    });
+    assert!(status.active.is_some(), "{status:?}");
+    assert_eq!(status.active, successor.active);
+}
+
+#[test]
+fn a_leader_that_was_paused_reports_the_status_of_its_successor() {
+    ask_a_paused_leader(&start!(Spec::healthy(3, 2)));
+}
+
+#[test]
+fn a_leader_that_was_paused_reports_the_status_of_the_atm_that_serves_alone() {
+    ask_a_paused_leader(&start!(Spec::healthy(2, 2).tie_breaker()));
+}
+
 #[test]
 #[ignore = "slow: make test-full"]
 fn servers_that_drop_all_tunnel_packets_stay_in_rotation_but_are_a_warning() {
