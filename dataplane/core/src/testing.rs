@@ -20,7 +20,9 @@ pub use pnet_packet::tcp::TcpFlags::{ACK, CWR, FIN, PSH, RST, SYN};
 use pnet_packet::udp::MutableUdpPacket;
 use pnet_packet::util;
 
-use crate::{Checksum, DatagramKey, IfaceId, MacAddr, Offload, RealServer, Sink, VirtualService};
+use crate::{
+    Checksum, DatagramKey, IfaceId, MacAddr, NetworkSet, Offload, RealServer, Sink, VirtualService,
+};
 
 const FITS: &str = "the buffer has room for the header";
 
@@ -131,7 +133,7 @@ pub fn virtual_service(
         protocol,
         ports: ports.into(),
         former_ports: Default::default(),
-        former_allow: Vec::new(),
+        former_allow: NetworkSet::default(),
         server_port: None,
         outbound: false,
         per_packet: false,
@@ -142,7 +144,7 @@ pub fn virtual_service(
         share: share.clone().collect(),
         reset: vec![].into(),
         max_per_client: None,
-        allow: Vec::new(),
+        allow: NetworkSet::default(),
         passive_checks: false,
         slow_start: None,
         idle_timeout: None,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication};
+use model::Prefix;
 use model::ha::ownership::AddressRole;
 use model::hashing::Hashing;
 use model::health::{CheckTarget, HOST};
@@ -11,7 +12,7 @@ use model::ids::{Epoch, ServerId};
 use model::level::Level;
 use model::state::{ServiceEntry, State};
 
-use crate::{ForwardingTable, IfaceId, NextHop, RealServer, Roles, VirtualService};
+use crate::{ForwardingTable, IfaceId, NetworkSet, NextHop, RealServer, Roles, VirtualService};
 
 impl ForwardingTable {
     /// Lets this ATM's own addresses do without a log that is stalled and cannot be forked
@@ -81,6 +82,13 @@ impl ForwardingTable {
             .filter(|host| host.silent)
             .map(|host| host.host.to_string())
             .collect();
+        // A service has the same list on each of its VIPs.
+        let mut indexed = BTreeMap::new();
+        let mut index_networks = |networks: &[Prefix]| {
+            let known = indexed.entry((networks.as_ptr().addr(), networks.len()));
+            let new = || NetworkSet::new(networks.to_vec());
+            known.or_insert_with(new).clone()
+        };
         for (id, entry, rotation) in state.availability().rotations() {
             let silent_host = silent_hosts.contains(&entry.virtual_host);
             if silent_host {
@@ -90,9 +98,9 @@ impl ForwardingTable {
             // Ignore `settings` for a removed service, because they may belong to another service
             // with the same name.
             let (ports, allow) = match settings {
-                _ if !entry.configured => (Ports::default(), Vec::new()),
-                Some(service) => (entry.ports.clone(), service.allow.clone()),
-                None => (entry.ports.clone(), Vec::new()),
+                _ if !entry.configured => (Ports::default(), index_networks(&[])),
+                Some(service) => (entry.ports.clone(), index_networks(&service.allow)),
+                None => (entry.ports.clone(), index_networks(&[])),
             };
             services.push(VirtualService {
                 id,
@@ -112,7 +120,7 @@ impl ForwardingTable {
                 silent: silent_host || settings.is_some_and(|service| service.silent),
                 max_per_client: settings.and_then(|service| service.max_per_client),
                 allow,
-                former_allow: entry.former_allow.clone(),
+                former_allow: index_networks(&entry.former_allow),
                 slow_start: settings.and_then(|service| service.slow_start),
                 idle_timeout: settings.and_then(|service| service.idle_timeout),
                 passive_checks: entry.protocol == Protocol::Tcp
@@ -263,6 +271,17 @@ mod tests {
         ));
         assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
         state
+    }
+
+    #[test]
+    fn a_list_of_clients_is_indexed_once_for_all_vips() {
+        let second = "VirtualHost 10.0.0.101\n  AddServerPool Pool\nEndVirtualHost\n";
+        let config = CONFIG.replace("connect", "connect allow=192.0.2.0/24") + second;
+        let table =
+            ForwardingTable::compile(&state(&config), 7, None, NextHop::default(), |_| false);
+        let [first, second] = [0, 1].map(|at| &table.services[at].allow);
+        assert!(first.contains([192, 0, 2, 1].into()));
+        assert_eq!(first.0.as_ptr(), second.0.as_ptr());
     }
 
     #[test]

@@ -24,6 +24,7 @@ use model::hashing::Hashing;
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Prefix, SharedList};
 
+pub use self::networks::NetworkSet;
 use crate::{HashingTable, Hop, IfaceId, MacAddr};
 
 /// The addresses and the MTU of a network interface.
@@ -340,9 +341,9 @@ pub struct VirtualService {
     /// The limit on live connections per client, if any.
     pub max_per_client: Option<u32>,
     /// The clients that may open connections (`allow=`). Empty allows all.
-    pub allow: Vec<Prefix>,
+    pub allow: NetworkSet,
     /// An additional allow list for the clients of `former_ports`. Empty allows all.
-    pub former_allow: Vec<Prefix>,
+    pub former_allow: NetworkSet,
     /// The time that a server takes to reach full weight after it rejoins `share`, if set.
     pub slow_start: Option<Duration>,
     /// `timeout=`: the time without a packet after which a connection ends.

@@ -2,18 +2,24 @@
 
 use std::net::IpAddr;
 
-use model::Prefix;
+use model::{Prefix, SharedList};
 
-/// The networks, sorted and disjoint.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct NetworkSet(Vec<Prefix>);
+/// The networks, sorted and disjoint. Clones share them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NetworkSet(pub(super) SharedList<Prefix>);
+
+impl FromIterator<Prefix> for NetworkSet {
+    fn from_iter<I: IntoIterator<Item = Prefix>>(networks: I) -> Self {
+        Self::new(networks.into_iter().collect())
+    }
+}
 
 impl NetworkSet {
     pub(crate) fn new(mut networks: Vec<Prefix>) -> Self {
         networks.sort_unstable();
         // If two prefixes overlap, one contains the other and sorts first.
         networks.dedup_by(|next, kept| kept.covers(*next));
-        Self(networks)
+        Self(networks.into())
     }
 
     /// Returns whether a client is in one of the networks. This is almost free if there are none.
@@ -23,7 +29,7 @@ impl NetworkSet {
     }
 
     #[inline]
-    pub(crate) const fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

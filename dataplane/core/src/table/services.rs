@@ -840,8 +840,8 @@ pub(super) fn compile_services(
                 silent: service.silent
                     || (service.outbound && table.silent_vips.contains(&service.vip)),
                 max_per_client: service.max_per_client,
-                allow: NetworkSet::new(service.allow.clone()),
-                former_allow: NetworkSet::new(service.former_allow.clone()),
+                allow: service.allow.clone(),
+                former_allow: service.former_allow.clone(),
                 picker,
                 hashing: ServiceHashing::new(
                     service,

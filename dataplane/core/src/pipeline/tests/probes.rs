@@ -13,7 +13,7 @@ fn rig() -> Rig {
     table.applied_index += 1;
     table.atms.push(BACKUP.into());
     table.services[0] = VirtualService {
-        allow: vec!["192.0.2.0/24".parse().unwrap()],
+        allow: ["192.0.2.0/24".parse().unwrap()].into_iter().collect(),
         ..virtual_service(1, VIP, Protocol::Tcp, QUORUM, &[(0, 1), (1, 1)])
     };
     rig.install(table);

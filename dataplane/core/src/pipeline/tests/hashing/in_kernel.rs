@@ -250,7 +250,7 @@ fn special_sources_and_services_stay_in_user_space() {
     assert_eq!(rig.frame_by_kernel(&from(CLIENT).frame(ATM, ATM)), None);
     assert_eq!(rig.by_kernel(&segment(7, SYN | ACK, 0)), None);
     let changes: [fn(&mut VirtualService); 4] = [
-        |it| it.allow = vec!["198.51.100.0/24".parse().unwrap()],
+        |it| it.allow = ["198.51.100.0/24".parse().unwrap()].into_iter().collect(),
         |it| it.silent = true,
         |it| it.max_per_client = Some(1000),
         |it| (it.share, it.reset) = (vec![].into(), vec![ServerId(0), ServerId(1)].into()),

@@ -39,7 +39,7 @@ fn an_unsynced_connection_is_adopted_on_its_old_hashed_server_and_recorded() {
 fn nothing_goes_by_hash_for_a_client_outside_the_allowed_ranges() {
     let mut table = table_with(Scheduler::Auto, &with_unsynced(server_sets(ALL, FEWER, 2)));
     for service in &mut table.services {
-        service.allow = vec!["198.51.100.0/24".parse().unwrap()];
+        service.allow = ["198.51.100.0/24".parse().unwrap()].into_iter().collect();
     }
     let mut rig = Rig::serving(table);
     let reply = Packet::tcp((VIP, QUORUM), (CLIENT, 1), ACK, b"");
