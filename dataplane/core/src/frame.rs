@@ -74,7 +74,7 @@ pub struct TsoParams {
 }
 
 /// The metadata of a received frame.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FrameInfo {
     pub(crate) iface: IfaceId,
     pub(crate) link: Ethernet,

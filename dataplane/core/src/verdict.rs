@@ -11,7 +11,8 @@ pub enum Verdict {
     Transmit,
     /// Delivered to the local stack, because the server is this host.
     Deliver,
-    /// Held until the connection's sync record is committed, or until the first fragment arrives.
+    /// Held until the connection's sync record is committed, the first fragment arrives, or a
+    /// switchover is complete.
     Held,
     /// The ATM replied to an ARP request, a neighbour solicitation or a ping for a VIP.
     Replied,
@@ -132,7 +133,7 @@ impl Verdict {
         match self {
             Self::Transmit => "sent on to the other end of its connection",
             Self::Deliver => "given to this host's own stack: its server is the active ATM itself",
-            Self::Held => "waits for the record of its connection, or for the first fragment",
+            Self::Held => "waits for its connection's record, the first fragment or a switchover",
             Self::Replied => "a request to the VIP itself, which got its reply",
             Self::FragmentationNeeded => {
                 "too big for the path to the server, and the sender was told the MTU that fits"

@@ -33,7 +33,7 @@ pub const IPV6: u16 = 0x86dd;
 pub const ARP: u16 = 0x0806;
 
 /// An Ethernet II header.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Ethernet {
     pub destination: MacAddr,
     pub source: MacAddr,

@@ -41,6 +41,9 @@ const SWITCHOVERS_MAX: usize = 4;
 /// The timeout for each step of a graceful shutdown. It is long enough for the lease to expire.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
+/// The longest wait for the packets of a switchover, none of which is held for more than 500 ms.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// All resources of an ATM, opened in advance so that errors occur before anything starts.
 pub(crate) struct Prepared {
     pub(crate) shared: Resources,
@@ -329,6 +332,7 @@ impl AtmRole {
                 }
             }
             bgp::drain(&node).await;
+            let _late = tokio::time::timeout(RELAY_TIMEOUT, relay_held(&self.dataplane)).await;
         }
         // Keep the Peer port open, so that the successor can ask whether the demotion has ended.
         // The notifier enforces its own timeouts.
@@ -342,6 +346,15 @@ impl AtmRole {
         self.dataplane.engine().shutdown().await;
         self.api_thread.stop().await;
         self.dataplane
+    }
+}
+
+/// Waits until the packets that arrived during the switchover have been relayed. That needs the
+/// successor's epoch in this ATM's state, which may come later than the release.
+async fn relay_held(dataplane: &Dataplane) {
+    let count = || dataplane.engine().read(|it, _| it.awaiting_switchover());
+    while count().await.is_ok_and(|count| count > 0) {
+        tokio::time::sleep(planned_stop::ASK_INTERVAL).await;
     }
 }
 

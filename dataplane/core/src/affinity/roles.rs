@@ -104,6 +104,7 @@ impl Affinity {
         for (_, nic) in cx.routing.ifaces.iter_mut() {
             nic.neighbours.discard_queues();
         }
+        cx.expect_switchover(now);
         self.give_up_if(cx, is_moved, DropReason::NotActive);
         self.recorder.abandon_pass(now);
         let shared = cx.ecmp_services();

@@ -6,7 +6,8 @@ use std::num::NonZeroU32;
 use model::ids::VirtualServiceId;
 
 use super::shares::{self, ByService};
-use crate::{DropReason, Offload};
+use crate::DropReason;
+use crate::frame::FrameInfo;
 
 /// The limits for one connection. Senders of syslog or NetFlow write a whole burst before the
 /// commit, and repeat nothing. A server's default socket buffer takes far less at once.
@@ -47,7 +48,7 @@ struct Slot {
     /// The id of the connection, or `None` if the slot is free.
     owner: Option<u32>,
     packet: Vec<u8>,
-    offload: Offload,
+    frame: FrameInfo,
     next: Option<SlotId>,
     /// In the first slot of a list: its last slot, and its packets and bytes.
     list: (Option<SlotId>, usize, usize),
@@ -87,7 +88,7 @@ impl HeldPackets {
         (owner, service): (u32, VirtualServiceId),
         first: Option<SlotId>,
         packet: &[u8],
-        offload: Offload,
+        frame: &FrameInfo,
     ) -> Result<SlotId, DropReason> {
         self.admit(service)?;
         let (last, packets, bytes) = first.map_or((None, 0, 0), |it| self.slots[it.slot()].list);
@@ -106,7 +107,7 @@ impl HeldPackets {
             }
         };
         let slot = &mut self.slots[new.slot()];
-        (slot.owner, slot.offload, slot.next) = (Some(owner), offload, None);
+        (slot.owner, slot.frame, slot.next) = (Some(owner), *frame, None);
         slot.packet.clear();
         slot.packet.extend_from_slice(packet);
         self.bytes += packet.len();
@@ -120,13 +121,13 @@ impl HeldPackets {
         Ok(first)
     }
 
-    /// Moves the packet in slot `at` into `packet`. Returns its offload metadata and the next slot
+    /// Moves the packet in slot `at` into `packet`. Returns its frame's metadata and the next slot
     /// in the list.
     pub(crate) fn take(
         &mut self,
         (at, service): (SlotId, VirtualServiceId),
         packet: &mut Vec<u8>,
-    ) -> (Offload, Option<SlotId>) {
+    ) -> (FrameInfo, Option<SlotId>) {
         let slot = &mut self.slots[at.slot()];
         std::mem::swap(packet, &mut slot.packet);
         if slot.packet.capacity() > BYTES_EACH {
@@ -137,11 +138,11 @@ impl HeldPackets {
         self.bytes -= packet.len();
         let own = self.by_service.get_mut(service);
         *own = [own[0] - 1, own[1] - packet.len()];
-        let (offload, next, (last, packets, bytes)) = (slot.offload, slot.next, slot.list);
+        let (frame, next, (last, packets, bytes)) = (slot.frame, slot.next, slot.list);
         if let Some(next) = next {
             self.slots[next.slot()].list = (last, packets - 1, bytes - packet.len());
         }
-        (offload, next)
+        (frame, next)
     }
 
     /// Finds the first used slot at or after index `from`. Returns the ID of its connection and the
@@ -180,7 +181,7 @@ mod tests {
                 (number.into(), SERVICE),
                 first[owner],
                 &[number],
-                Offload::default(),
+                &FrameInfo::default(),
             );
             first[owner] = Some(put.unwrap());
         }
@@ -194,7 +195,7 @@ mod tests {
     fn one_connection_and_all_of_them_are_bounded() {
         let mut held = HeldPackets::new(5000);
         let put = |held: &mut HeldPackets, first, len| {
-            held.put((1, SERVICE), first, &vec![0; len], Offload::default())
+            held.put((1, SERVICE), first, &vec![0; len], &FrameInfo::default())
         };
         let many = put(&mut held, None, 1).ok();
         for _ in 1..PACKETS_MAX {

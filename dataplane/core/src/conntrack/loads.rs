@@ -113,7 +113,8 @@ mod tests {
 
     use super::super::{Connections, Doubt, Flow, SegmentKind, SyncState};
     use super::*;
-    use crate::{HashSeed, Limits, Offload};
+    use crate::frame::FrameInfo;
+    use crate::{HashSeed, Limits};
 
     #[derive(Clone, Copy, Debug)]
     enum Step {
@@ -225,7 +226,7 @@ mod tests {
                            connections.open((flow(port), ServerId(server).into()), Protocol::Tcp, SyncState::Local, None, now).unwrap();
                        }
                        Step::OpenHeld(port, server) if connections.find(flow(port)).is_none() => {
-                           connections.open((flow(port), ServerId(server).into()), Protocol::Tcp, SyncState::Requested, Some((b"SYN", Offload::default())), now).ok();
+                           connections.open((flow(port), ServerId(server).into()), Protocol::Tcp, SyncState::Requested, Some((b"SYN", &FrameInfo::default())), now).ok();
                        }
                        Step::Adopt(port, server) if connections.find(flow(port)).is_none() => {
                            connections.adopt(flow(port), Protocol::Tcp, ServerId(server).into(), true, now);

@@ -62,9 +62,10 @@ pub(crate) use sticky::Sticky;
 pub(crate) use sync::{SyncEvent, SyncState};
 use wheel::ExpiryQueue;
 
+use crate::frame::FrameInfo;
 use crate::hashing::ConfigMap;
 use crate::offload::punts::Punts;
-use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
+use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits};
 
 /// The limit on all entries: enough for the largest replicated table, plus the connections that
 /// this ATM has admitted but not replicated.
@@ -246,13 +247,13 @@ impl Connections {
         (flow, binding): (Flow, Binding),
         protocol: Protocol,
         record: SyncState,
-        held: Option<(&[u8], Offload)>,
+        held: Option<(&[u8], &FrameInfo)>,
         now: Instant,
     ) -> Result<u32, DropReason> {
         let state = held.map_or(FlowState::first(protocol), |_| FlowState::Pending);
         let id = self.insert(flow, protocol, binding, state, record, now);
-        if let Some((packet, offload)) = held {
-            let held = self.hold(id, packet, offload);
+        if let Some((packet, frame)) = held {
+            let held = self.hold(id, packet, frame);
             held.inspect_err(|_| self.remove(id))?;
         }
         Ok(id)
@@ -262,10 +263,10 @@ impl Connections {
     pub(crate) fn reopen_held(
         &mut self,
         id: u32,
-        (packet, offload): (&[u8], Offload),
+        (packet, frame): (&[u8], &FrameInfo),
         now: Instant,
     ) -> Result<(), DropReason> {
-        self.hold(id, packet, offload)?;
+        self.hold(id, packet, frame)?;
         self.sync(id, SyncEvent::OpenRequested);
         self.set_state(id, FlowState::Pending, now);
         Ok(())
@@ -276,23 +277,22 @@ impl Connections {
         &mut self,
         id: u32,
         packet: &[u8],
-        offload: Offload,
+        frame: &FrameInfo,
     ) -> Result<(), DropReason> {
         let entry = &mut self.entries[id];
-        entry.held =
-            Some(
-                self.held
-                    .put((id, entry.flow.service()), entry.held, packet, offload)?,
-            );
+        entry.held = Some(
+            self.held
+                .put((id, entry.flow.service()), entry.held, packet, frame)?,
+        );
         Ok(())
     }
 
-    /// Moves a connection's oldest held packet into `packet`, and returns its offload metadata.
-    pub(crate) fn next_held(&mut self, id: u32, packet: &mut Vec<u8>) -> Option<Offload> {
+    /// Moves a connection's oldest held packet into `packet`, and returns its frame's metadata.
+    pub(crate) fn next_held(&mut self, id: u32, packet: &mut Vec<u8>) -> Option<FrameInfo> {
         let entry = &mut self.entries[id];
-        let (offload, next) = self.held.take((entry.held?, entry.flow.service()), packet);
+        let (frame, next) = self.held.take((entry.held?, entry.flow.service()), packet);
         entry.held = next;
-        Some(offload)
+        Some(frame)
     }
 
     /// Adds a connection from a committed record, even beyond `NumConnections`, which may have

@@ -140,6 +140,7 @@ impl Forwarder {
             LeaseChange::None => {}
             LeaseChange::Gone => {
                 self.fast_path().invalidate_all();
+                self.pipeline.context().expect_switchover(now);
                 self.pipeline.drop_held(DropReason::NotActive, now, out);
                 let (affinity, cx) = &mut self.pipeline.split();
                 cx.flows.connections.timers.stop();
@@ -289,6 +290,7 @@ impl Forwarder {
             self.announcer.poll_timeout(gate.lease()),
             solicitation,
             parts,
+            flows.switchover.poll_timeout(),
             routing.path_mtus.poll_timeout(),
             affinity.poll_timeout(gate, &flows.connections),
         ]
@@ -303,6 +305,7 @@ impl Forwarder {
     /// more is due. Calling it early is harmless.
     pub fn handle_timeout(&mut self, now: Instant, out: &mut impl Sink) {
         self.announce(now, out);
+        self.retry_switchover(now, out);
         let cx = self.pipeline.context();
         if cx.routing.may_solicit() {
             for (iface, nic) in cx.routing.ifaces.iter_mut() {

@@ -5,6 +5,7 @@ mod control;
 mod floating;
 mod offload;
 pub(crate) mod replacement;
+mod switchover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,8 +31,8 @@ use crate::offload::fast_path::Direction;
 use crate::offload::hashing_maps::Offloader;
 use crate::pipeline::Pipeline;
 use crate::{
-    Activity, Counters, FlowKey, FlowLabels, Frame, Gso, HashSeed, IfaceId, Interface, Limits,
-    MacAddr, Outlier, Sink, Verdict, Volume,
+    Activity, Counters, DropReason, FlowKey, FlowLabels, Frame, Gso, HashSeed, IfaceId, Interface,
+    Limits, MacAddr, Outlier, Sink, Verdict, Volume,
 };
 use floating::HostTraffic;
 
@@ -238,15 +239,9 @@ impl Forwarder {
             offload: frame.offload,
             waited,
         };
-        let (source, destination) = match link.ethertype {
-            ethernet::IPV4 => (
-                ipv4::source(packet).map(IpAddr::V4),
-                ipv4::destination(packet).map(IpAddr::V4),
-            ),
-            ethernet::IPV6 if !nd::is_message(packet) => (
-                ipv6::source(packet).map(IpAddr::V6),
-                ipv6::destination(packet).map(IpAddr::V6),
-            ),
+        match link.ethertype {
+            ethernet::IPV4 => {}
+            ethernet::IPV6 if !nd::is_message(packet) => {}
             ethernet::ARP | ethernet::IPV6 => {
                 let mut cx = Context {
                     ifaces: &mut pipeline.routing.ifaces,
@@ -259,6 +254,33 @@ impl Forwarder {
                 return verdict;
             }
             _ => return Verdict::Host,
+        }
+        let verdict = self.classify_ip(frame, packet, now, out);
+        if verdict == Verdict::Drop(DropReason::NotActive) {
+            return self.await_switchover(frame, packet, now);
+        }
+        verdict
+    }
+
+    /// Handles an IP packet that is not a message of neighbour discovery.
+    #[inline(always)]
+    fn classify_ip(
+        &mut self,
+        frame: FrameInfo,
+        packet: &mut [u8],
+        now: Instant,
+        out: &mut impl Sink,
+    ) -> Verdict {
+        let (pipeline, FrameInfo { iface, link, .. }) = (&mut self.pipeline, frame);
+        let (source, destination) = match link.ethertype {
+            ethernet::IPV4 => (
+                ipv4::source(packet).map(IpAddr::V4),
+                ipv4::destination(packet).map(IpAddr::V4),
+            ),
+            _ => (
+                ipv6::source(packet).map(IpAddr::V6),
+                ipv6::destination(packet).map(IpAddr::V6),
+            ),
         };
         let for_vip =
             destination.is_some_and(|destination| pipeline.routing.table.is_vip(destination));

@@ -218,7 +218,7 @@ impl AtmNeighbours {
         let listed = config.owners.by_address.get(&to).copied();
         let owner = listed.unwrap_or(config.owners.of_gateway.or(config.active));
         let mac = self.neighbours.mac(self.neighbours.position(owner?)?)?;
-        (self.owner(from) == Claimant::Foreign).then_some(mac)
+        self.is_direct(from).then_some(mac)
     }
 
     /// Returns true if the replicated state shows no other ATM on this network.

@@ -12,6 +12,7 @@ use model::planted::{self, Bug};
 use super::FlowLabels;
 use super::fragments::FragmentTarget;
 use super::server_sockets::SocketLists;
+use super::switchover::SwitchoverQueue;
 use crate::conntrack::{Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner, Flow};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
@@ -32,6 +33,7 @@ pub(crate) struct FlowTracker {
     pub(crate) lost_handshakes: LostHandshakes,
     pub(crate) socket_lists: SocketLists,
     pub(crate) fragments: Fragments<FragmentTarget>,
+    pub(crate) switchover: SwitchoverQueue,
     /// The buffer in which a held packet is rewritten on its way out.
     pub(crate) scratch: Vec<u8>,
 }
@@ -45,6 +47,7 @@ impl FlowTracker {
             lost_handshakes: LostHandshakes::default(),
             socket_lists: SocketLists::default(),
             fragments: Fragments::new(Bounds::default()),
+            switchover: SwitchoverQueue::default(),
             scratch: Vec::new(),
         }
     }

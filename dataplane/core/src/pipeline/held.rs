@@ -92,7 +92,7 @@ impl FlowTracker {
         let labels = self.flow_labels(flow);
         let mut failed = None;
         let mut packet = std::mem::take(&mut self.scratch);
-        while let Some(offload) = self.connections.next_held(id, &mut packet) {
+        while let Some(FrameInfo { offload, .. }) = self.connections.next_held(id, &mut packet) {
             let sent = match &mut permit {
                 Ok(permit) => self
                     .held_path(routing, id, flow, now)
@@ -163,7 +163,8 @@ impl FlowTracker {
         }
     }
 
-    /// Drops the held packets of one connection.
+    /// Drops the held packets of one connection. If its address has gone to another ATM, they wait
+    /// for that one instead.
     pub(crate) fn drop_held_of(
         &mut self,
         counters: &mut Counters,
@@ -171,8 +172,10 @@ impl FlowTracker {
         labels: FlowLabels,
         reason: DropReason,
     ) {
-        while self.connections.next_held(id, &mut self.scratch).is_some() {
-            counters.count_held_dropped(reason, labels);
+        while let Some(frame) = self.connections.next_held(id, &mut self.scratch) {
+            if reason != DropReason::NotActive || !self.switchover.keep(frame, &self.scratch) {
+                counters.count_held_dropped(reason, labels);
+            }
         }
     }
 

@@ -20,6 +20,7 @@ mod reports;
 mod reverse;
 mod segment;
 pub(crate) mod server_sockets;
+pub(crate) mod switchover;
 #[cfg(test)]
 mod tests;
 pub(crate) mod track;

@@ -124,7 +124,7 @@ impl Pipeline {
             before: None,
             displaced,
         };
-        let first = (packet.bytes(), frame.offload);
+        let first = (packet.bytes(), &frame);
         exclusive.open(cx, (flow, &opening), segment, first, now, &mut permit)?;
         Ok(Verdict::Held)
     }

@@ -214,10 +214,7 @@ impl Pipeline {
     ) -> Result<Verdict, DropReason> {
         let server = self.flows.connections[id].server();
         self.labels.server = server;
-        let held = self
-            .flows
-            .connections
-            .hold(id, packet.bytes(), frame.offload);
+        let held = self.flows.connections.hold(id, packet.bytes(), &frame);
         held.map(|()| Verdict::Held)
     }
 
@@ -254,7 +251,7 @@ impl Pipeline {
                 .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
         let (Affinity { exclusive, .. }, cx) = &mut self.split();
-        let first = (packet.bytes(), frame.offload);
+        let first = (packet.bytes(), &frame);
         let id = exclusive.open(cx, (flow, opening), segment, first, now, permit)?;
         if frame.is_local() {
             self.flows.connections.set_local(id);

@@ -11,13 +11,14 @@ use model::planted::{self, Bug};
 
 use super::flows::FlowTracker;
 use crate::conntrack::{Flow, SegmentKind, SyncState};
+use crate::frame::FrameInfo;
 use crate::gate::Gate;
 use crate::limiter::Limiter;
 use crate::neighbour::ifaces::Nic;
 use crate::routing::Routing;
 use crate::table::services::CompiledService;
 use crate::transport::Segment;
-use crate::{Counters, DropReason, Event, Offload};
+use crate::{Counters, DropReason, Event};
 
 /// The state that a policy works on, borrowed from the pipeline for one call.
 pub(crate) struct Context<'a> {
@@ -35,6 +36,14 @@ fn labels(flow: Flow, server: ServerId) -> super::FlowLabels {
 }
 
 impl Context<'_> {
+    /// Lets packets wait for a successor, if there is an ATM to which they could be relayed.
+    pub(crate) fn expect_switchover(&mut self, now: Instant) {
+        let mut nics = self.routing.ifaces.iter();
+        if nics.any(|(_, nic)| !nic.atms.addresses().is_empty()) {
+            self.flows.switchover.open(now);
+        }
+    }
+
     /// Updates a connection's state and idle time for a client segment. The caller must already
     /// have checked the sequence number, because its own decision may depend on the result.
     #[inline(always)]
@@ -97,7 +106,7 @@ impl Context<'_> {
         owner: (Flow, Binding),
         first: &Segment,
         record: SyncState,
-        held: Option<(&[u8], Offload)>,
+        held: Option<(&[u8], &FrameInfo)>,
         now: Instant,
     ) -> Result<u32, DropReason> {
         self.count_opened(owner.0, owner.1.server);

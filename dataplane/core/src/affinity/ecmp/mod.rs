@@ -249,7 +249,7 @@ impl Ecmp {
             }
         }
         let proposal = proposal(cx, flow, wait.intent, recorded, now)?;
-        let first = (packet.bytes(), wait.frame.offload);
+        let first = (packet.bytes(), &wait.frame);
         let id = if let (Some(id), Some(_)) = (found, recorded) {
             cx.flows.connections.reopen_held(id, first, now)?;
             id

@@ -14,7 +14,7 @@ use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::pipeline::track::Context;
 use crate::transport::Segment;
-use crate::{DropReason, Event, Offload, Sink};
+use crate::{DropReason, Event, Sink};
 
 impl Exclusive {
     /// Requests the records of an admitted connection, and returns the ID of its new entry.
@@ -24,7 +24,7 @@ impl Exclusive {
         cx: &mut Context<'_>,
         (flow, opening): (Flow, &Opening),
         first: &Segment,
-        packet: (&[u8], Offload),
+        packet: (&[u8], &FrameInfo),
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<u32, DropReason> {
@@ -274,7 +274,7 @@ pub(crate) fn record_reuse<S: Sink>(
     cx.counters.count_event(Event::ConnectionReopened);
     cx.flows
         .connections
-        .reopen_held(id, (packet.bytes(), frame.offload), now)?;
+        .reopen_held(id, (packet.bytes(), &frame), now)?;
     Ok(true)
 }
 

@@ -48,6 +48,7 @@ mod routed;
 mod routes;
 mod slow_start;
 mod sticky;
+mod switchover;
 mod tie_breaker;
 mod translation;
 

@@ -354,6 +354,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
             ended
                 + counters.event(Event::HeldReleased)
                 + rig.forwarder.pipeline.flows.connections.held.len() as u64
+                + rig.forwarder.pipeline.flows.switchover.len() as u64
                 + rig.forwarder.pipeline.flows.fragments.held() as u64,
             "every held frame has an end"
         );

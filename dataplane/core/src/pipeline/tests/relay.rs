@@ -29,7 +29,7 @@ pub(super) fn learn_mac(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
 }
 
 /// Configures the rig with the two other ATMs and their MAC addresses.
-fn introduced(mut rig: Rig, active: Option<Ipv4Addr>) -> Rig {
+pub(super) fn introduced(mut rig: Rig, active: Option<Ipv4Addr>) -> Rig {
     let mut table = table();
     table.applied_index = 2;
     table.vips.push(VIP6.into());
@@ -47,7 +47,7 @@ pub(super) fn backup() -> Rig {
 }
 
 /// Returns `frame` with its MAC addresses replaced.
-fn between(source: MacAddr, destination: MacAddr, frame: &[u8]) -> Vec<u8> {
+pub(super) fn between(source: MacAddr, destination: MacAddr, frame: &[u8]) -> Vec<u8> {
     [&destination.0[..], &source.0, &frame[12..]].concat()
 }
 
@@ -86,9 +86,13 @@ fn verdicts_for_stale_arp_frames() {
         (
             "passed on by the active ATM",
             ack.frame(ACTIVE, ATM),
-            silent,
+            Verdict::Held,
         ),
-        ("passed on by a third ATM", ack.frame(THIRD, ATM), silent),
+        (
+            "passed on by a third ATM",
+            ack.frame(THIRD, ATM),
+            Verdict::Held,
+        ),
         (
             "to everybody",
             ack.frame(ROUTER, MacAddr::BROADCAST),
@@ -119,6 +123,10 @@ fn verdicts_for_stale_arp_frames() {
     for (name, frame, verdict) in cases {
         let mut rig = backup();
         assert_eq!(rig.raw(&frame), verdict, "{name}");
+        if verdict == Verdict::Held {
+            rig.sleep(SECOND);
+            rig.out.frames.retain(|it| it[12..14] != [8, 6]);
+        }
         let expected = (verdict == Verdict::Relayed).then(|| between(ATM, ACTIVE, &frame));
         assert_eq!(
             rig.out.relayed,
@@ -272,7 +280,9 @@ fn disagreeing_atms_make_no_loop() {
                 let verdict =
                     rigs[to].receive(IfaceId::FIRST, received, Duration::ZERO, at(0), &mut out);
                 let Some(relayed) = out.relayed.pop() else {
-                    assert_eq!(verdict, drop(DropReason::NotActive));
+                    assert_eq!(verdict, Verdict::Held);
+                    rigs[to].handle_timeout(at(0) + Duration::from_millis(1), &mut out);
+                    assert!(out.relayed.is_empty(), "beliefs {beliefs:03b}");
                     break;
                 };
                 hops += 1;
@@ -523,12 +533,12 @@ fn verdicts_for_replies_of_nat_servers() {
         (
             "passed on by the active ATM",
             reply(b"").frame(ACTIVE, ATM),
-            silent,
+            Verdict::Held,
         ),
         (
             "passed on by a third ATM",
             reply(b"").frame(THIRD, ATM),
-            silent,
+            Verdict::Held,
         ),
         (
             "to another",
