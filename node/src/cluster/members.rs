@@ -216,7 +216,8 @@ async fn step(node: &Node, view: &MembershipView, at: Option<LogId>) -> Option<S
             MembershipStep::SetVoters(next) => {
                 let before = view.voters.iter().flatten().copied().collect();
                 let new = next.difference(&before).next().copied();
-                if let Some(new) = new
+                // A leader that has finished its own demotion promotes itself like any learner.
+                if let Some(new) = new.filter(|id| *id != node.id)
                     && !planted::is(Bug::PromotedTooEarly)
                     && !has_applied(node, new, &name(&new)).await
                 {
