@@ -157,8 +157,6 @@ struct HealthTask {
     scripts: Scripts,
     /// Every check target, with the time for which a result stays fresh.
     fresh_for: BTreeMap<CheckTarget, Duration>,
-    /// True if the servers respond only to other ATMs.
-    is_cut_off: bool,
     /// True while this ATM's results differ from the verdicts.
     differs: bool,
     /// The targets that the dataplane avoids while it bypasses the log.
@@ -210,7 +208,6 @@ pub(crate) async fn run(
         prober: Prober::new(&node, Arc::clone(&dataplane), check_thread),
         scripts: Scripts::default(),
         fresh_for: BTreeMap::new(),
-        is_cut_off: false,
         differs: false,
         bypass: None,
         doubted: (BTreeSet::new(), now),
@@ -395,26 +392,13 @@ impl HealthTask {
             true => local.replies.note_silence(Source::AnyServer, SILENCE_MAX),
             false => local.replies.end_silence(Source::AnyServer),
         }
-        // The judge's evidence lapses once the servers fail for the other ATMs too.
-        self.is_cut_off = self.is_cut_off
-            && is_silent
-            && self.node.read(|state| {
-                let mut failures = self.prober.failures();
-                failures.any(|(target, _)| !state.health().is_down(target))
-            });
         let is_isolated =
             is_silent && only_to_others(&local.peer_table.statuses()).contains(&Source::AnyServer);
         // Another ATM may just be the first to see a server return.
-        let grace = match self.is_cut_off {
-            true => Duration::ZERO,
-            false => local_failures::grace(self.fresh_for.values().max()) + REPORT_INTERVAL,
-        };
+        let grace = local_failures::grace(self.fresh_for.values().max()) + REPORT_INTERVAL;
         let finding = Finding::default().with_grace(grace);
         let monitor = &local.monitor;
-        monitor.observe(
-            Kind::NoServers,
-            (is_isolated || self.is_cut_off).then_some(finding),
-        );
+        monitor.observe(Kind::NoServers, is_isolated.then_some(finding));
         self.differs = local_failures::compare(&self.node, &self.prober, &self.fresh_for);
         let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
         for (target, reason) in self.prober.unable() {
@@ -466,7 +450,6 @@ impl HealthTask {
         }));
         let atms = self.node.peers.now().len() + 1;
         let judgement = judge.judge(&self.fresh_for, atms, self.node.clock.now());
-        self.is_cut_off |= judgement.cut_off.contains(&self.node.id);
         self.view.lock().suspected = judgement.suspected;
 
         let at_ms = self.node.unix_ms();

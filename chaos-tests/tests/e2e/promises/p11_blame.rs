@@ -66,3 +66,21 @@ fn servers_that_fail_for_all_atms_are_no_fault_of_an_atm() {
         cluster.unfilter(&SERVERS);
     }
 }
+
+/// With the default times, the ATMs see each outage begin and end at different moments.
+#[test]
+#[ignore = "slow: make test-full"]
+fn servers_that_are_silent_for_some_seconds_are_no_fault_of_an_atm() {
+    let spec = spec().checks_every(Duration::from_secs(2));
+    let cluster = start!(spec.edit(|config| {
+        config.server_pools.iter_mut().for_each(|it| it.fall = 2);
+    }));
+    let (active, _) = cluster.active();
+    for seconds in [9, 5, 7, 6] {
+        cluster.filter(&SERVERS, "input", "meta nfproto ipv4 drop");
+        std::thread::sleep(Duration::from_secs(seconds));
+        cluster.unfilter(&SERVERS);
+        assert_no_blame(&cluster);
+    }
+    assert_eq!(cluster.active().0, active);
+}

@@ -135,8 +135,6 @@ struct CheckObservation {
     down: Option<DownReason>,
     /// The time of the last check.
     at: Instant,
-    /// The time of the first check since the target last changed between up and down.
-    since: Instant,
 }
 
 impl CheckObservation {
@@ -169,10 +167,6 @@ pub struct Judgement {
     pub verdicts: BTreeMap<CheckTarget, Majority>,
     /// ATMs that see every target down while others see some up.
     pub suspected: BTreeSet<NodeId>,
-    /// The suspected ATMs that have certainly lost their link: each failed a check that another ATM
-    /// passed both earlier and later. The remaining suspects may just be the first to notice that
-    /// all servers are down, or the last to notice that a server has recovered.
-    pub cut_off: BTreeSet<NodeId>,
     /// Targets for which no ATM has a result, although there has been enough time to check them.
     pub unchecked: BTreeSet<CheckTarget>,
 }
@@ -203,16 +197,10 @@ impl Judge {
         now: Instant,
     ) {
         self.reported.insert(atm, now);
-        let before = self.atms.remove(&atm).unwrap_or_default();
         let check = reports.into_iter().map(|report| {
             let CheckReport { target, down, age } = report;
             let at = now.saturating_sub(age);
-            let same = before
-                .get(&target)
-                .filter(|before| before.is_up() == down.is_none());
-            let since = same.map_or(at, |before| before.since);
-            let check = CheckObservation { down, at, since };
-            (target, check)
+            (target, CheckObservation { down, at })
         });
         self.atms.insert(atm, check.collect());
     }
@@ -254,8 +242,6 @@ impl Judge {
             })
             .collect();
         let suspected = find_suspects(&fresh);
-        let cut_off = suspected.iter().copied();
-        let cut_off = cut_off.filter(|atm| is_cut_off(&fresh, *atm)).collect();
         let reporting = fresh.iter().filter(|(_, reports)| !reports.is_empty());
         let voters = reporting
             .filter(|(atm, _)| !suspected.contains(atm))
@@ -279,7 +265,6 @@ impl Judge {
         Judgement {
             verdicts,
             suspected,
-            cut_off,
             unchecked,
         }
     }
@@ -347,20 +332,6 @@ fn find_suspects(
     let everything = all_down
         .filter(|(_, reports)| reports.len() >= EVERYTHING_MIN && reports.keys().any(is_up));
     everything.map(|(atm, _)| *atm).collect()
-}
-
-/// Returns true if `atm` failed a check that another ATM passed both earlier and later.
-fn is_cut_off(
-    fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &CheckObservation>>,
-    atm: NodeId,
-) -> bool {
-    let failed = |target: &CheckTarget| {
-        let check = fresh.get(&atm)?.get(target)?;
-        (!check.is_up()).then_some(check.at)
-    };
-    fresh.values().flatten().any(|(target, check)| {
-        check.is_up() && failed(target).is_some_and(|at| check.since < at && at < check.at)
-    })
 }
 
 #[cfg(test)]
@@ -473,47 +444,6 @@ mod tests {
             ),
         ] {
             assert_eq!(judged(all), (verdicts.into(), suspected), "{what}");
-        }
-    }
-
-    #[test]
-    fn an_atm_is_cut_off_when_others_reached_before_and_after_what_it_did_not() {
-        // Each check is a time, an ATM and its results.
-        for (what, checks, cut_off) in [
-            (
-                "before and after",
-                &[(1, 2, "++"), (2, 1, "--"), (3, 2, "++")][..],
-                vec![1],
-            ),
-            (
-                "all servers have gone, and one ATM knows",
-                &[(1, 2, "++"), (2, 1, "--")],
-                vec![],
-            ),
-            (
-                "all are back, and one does not know",
-                &[(1, 1, "--"), (2, 2, "++")],
-                vec![],
-            ),
-            (
-                "they were away in between",
-                &[(1, 2, "++"), (2, 2, "--"), (3, 1, "--"), (4, 2, "++")],
-                vec![],
-            ),
-            (
-                "one of them was",
-                &[(1, 2, "++"), (2, 2, "-+"), (3, 1, "--"), (4, 2, "++")],
-                vec![1],
-            ),
-        ] {
-            let mut judge = Judge::new(NodeId(1), at(0));
-            for &(when, atm, found) in checks {
-                judge.receive(NodeId(atm), reports(found, Duration::ZERO), at(when));
-            }
-            let targets = (1..=2).map(|number| (target(number), FRESH)).collect();
-            let judgement = judge.judge(&targets, 2, at(5));
-            let found: Vec<u64> = judgement.cut_off.iter().map(|atm| atm.0).collect();
-            assert_eq!(found, cut_off, "{what}");
         }
     }
 
