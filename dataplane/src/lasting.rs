@@ -52,7 +52,7 @@ impl Attachments {
         if self.is_swept && kept.len() == before {
             return Ok(());
         }
-        detach_notes(self.program, |note| !kept.contains(&note.link))?;
+        detach_notes(kind(self.program), |note| !kept.contains(&note.link))?;
         for link in all.iter().filter(|it| !kept.contains(&it.index)) {
             detach_filters(link, self.program.is_egress(), |it| {
                 it.handle == self.program.handle()
@@ -77,14 +77,16 @@ fn ensure_tcx(kernel: &Kernel, program: Lasting, link: &Link, is_ours: bool) -> 
         }
     }
     Note {
-        program,
+        program: program as u32,
         link: link.index,
         id,
     }
     .add()?;
     tcx::detach(link.index, egress, id)?;
     kernel.attach_first(program, link.index)?;
-    detach_notes(program, |note| note.link == link.index && note.id != id)?;
+    detach_notes(kind(program), |note| {
+        note.link == link.index && note.id != id
+    })?;
     // A killed atmd 0.2.0 leaves its fence as a filter.
     detach_filters(link, egress, |it| it.handle == program.handle()).map(drop)
 }
@@ -122,11 +124,18 @@ fn is_our_handle(handle: u32) -> bool {
         || Lasting::ALL.iter().any(|it| it.handle() == handle)
 }
 
-/// Detaches the `stale` tcx programs of one kind, and returns the indexes of their links.
-fn detach_notes(program: Lasting, stale: impl Fn(&Note) -> bool) -> io::Result<Vec<u32>> {
+const fn kind(program: Lasting) -> (u32, bool) {
+    (program as u32, program.is_egress())
+}
+
+/// Detaches the `stale` tcx programs with this number and hook. Returns the indexes of their links.
+pub(crate) fn detach_notes(
+    (program, egress): (u32, bool),
+    stale: impl Fn(&Note) -> bool,
+) -> io::Result<Vec<u32>> {
     let notes = Vec::from_iter(Note::all(program)?.into_iter().filter(stale));
     for note in &notes {
-        match tcx::detach(note.link, program.is_egress(), note.id) {
+        match tcx::detach(note.link, egress, note.id) {
             Err(error) if error.raw_os_error() != Some(libc::ENODEV) => return Err(error),
             Ok(()) | Err(_) => note.remove()?,
         }
@@ -158,7 +167,7 @@ pub(crate) fn detach_filters(
 pub fn detach_programs() -> io::Result<Vec<String>> {
     let (mut noted, mut names) = (Vec::new(), Vec::new());
     for program in Lasting::ALL {
-        noted.extend(detach_notes(program, |_| true)?);
+        noted.extend(detach_notes(kind(program), |_| true)?);
     }
     for link in links()? {
         let detach = |egress| detach_filters(&link, egress, |it| is_our_handle(it.handle));

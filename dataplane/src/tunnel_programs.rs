@@ -8,8 +8,9 @@ use model::server::TUNNEL_LOCAL;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use crate::lasting::detach_filters;
-use crate::network::{Link, ensure_local_route, links, tc};
+use crate::lasting::{detach_filters, detach_notes};
+use crate::network::tc::{self, Note};
+use crate::network::{Link, ensure_local_route, links};
 
 pub struct TunnelPrograms {
     state: Mutex<State>,
@@ -18,9 +19,9 @@ pub struct TunnelPrograms {
 
 struct State {
     object: TunnelObject,
-    /// The programs and link indexes that this process has attached. Other filters have old rules.
+    /// The programs and link indexes that this process has attached. Others have old rules.
     attached: BTreeSet<(TunnelProgram, u32)>,
-    /// Whether all links have been searched for the filters of an earlier process.
+    /// Whether all links have been searched for the programs of an earlier process.
     is_swept: bool,
     /// The programs and link indexes for which a failure has been logged.
     failed: BTreeSet<(TunnelProgram, u32)>,
@@ -89,11 +90,11 @@ impl TunnelPrograms {
         self.counters.read()
     }
 
-    /// Detaches the tc filters of this or an earlier process, and returns whether there were any.
+    /// Detaches the programs of this or an earlier process, and returns whether there were any.
     ///
     /// # Errors
     /// Fails if the kernel's state cannot be read or changed.
-    pub fn detach_filters() -> io::Result<bool> {
+    pub fn detach_all() -> io::Result<bool> {
         detach(&links()?, |_| true)
     }
 }
@@ -106,25 +107,39 @@ impl fmt::Debug for TunnelPrograms {
 
 impl State {
     fn ensure(&mut self, program: TunnelProgram, link: &Link) -> io::Result<()> {
-        let is_attached = if !self.attached.contains(&(program, link.index)) {
-            false
-        } else if program.is_filter() {
-            tc::has_filter(link.index, program.is_egress(), program.handle())?
-        } else {
-            let id = self.object.program_id(program)?;
-            tcx::programs(link.index, program.is_egress())?.contains(&id)
-        };
-        if !is_attached {
+        let egress = program.is_egress();
+        if program.is_filter() {
+            let is_ours = self.attached.contains(&(program, link.index));
+            if !is_ours || !tc::has_filter(link.index, egress, program.handle())? {
+                self.object.attach(program, link.index, &link.name)?;
+            }
+        } else if let id = self.object.program_id(program)?
+            && !tcx::programs(link.index, egress)?.contains(&id)
+        {
+            let note = Note {
+                program: program as u32,
+                link: link.index,
+                id,
+            };
+            note.add()?;
             self.object.attach(program, link.index, &link.name)?;
-            self.attached.insert((program, link.index));
+            // The earlier program goes last, so that no packet meets neither.
+            detach_notes((note.program, egress), |it| {
+                it.link == note.link && it.id != id
+            })?;
         }
+        self.attached.insert((program, link.index));
         Ok(())
     }
 }
 
-/// Detaches the filters whose program and link index are `stale`. Returns whether there were any.
+/// Detaches the programs that are `stale` at a link's index. Returns whether there were any.
 fn detach(links: &[Link], stale: impl Fn((TunnelProgram, u32)) -> bool) -> io::Result<bool> {
     let mut found = false;
+    for program in TunnelProgram::ALL {
+        let kind = (program as u32, program.is_egress());
+        found |= !detach_notes(kind, |note| stale((program, note.link)))?.is_empty();
+    }
     for link in links {
         for egress in [false, true] {
             let is_stale = |filter: &tc::Filter| {

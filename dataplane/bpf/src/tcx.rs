@@ -74,12 +74,21 @@ pub fn detach(link: u32, egress: bool, id: u32) -> io::Result<()> {
 
 /// Attaches a program ahead of all others.
 pub(crate) fn attach_first(link: u32, egress: bool, program: BorrowedFd<'_>) -> io::Result<()> {
+    attach(link, egress, program, BEFORE)
+}
+
+/// Attaches a program behind all others.
+pub(crate) fn attach_last(link: u32, egress: bool, program: BorrowedFd<'_>) -> io::Result<()> {
+    attach(link, egress, program, AFTER)
+}
+
+fn attach(link: u32, egress: bool, program: BorrowedFd<'_>, flags: u32) -> io::Result<()> {
     let program = program.as_raw_fd().cast_unsigned();
     let mut request = Attach {
         link,
         program,
         hook: hook(egress),
-        flags: BEFORE,
+        flags,
         ..Attach::default()
     };
     // SAFETY: this is the command's type, and it has no pointers.

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::AsFd as _;
 
 use aya::maps::{Array, MapData, PerCpuArray};
-use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
-use aya::programs::{LinkOrder, SchedClassifier};
+use aya::programs::SchedClassifier;
 use aya::{Ebpf, EbpfLoader};
 
 use crate::bypass::address_key;
 use crate::lasting::attach_filter;
 use crate::mirror::{Hashed, Mirror};
-use crate::{PortSet, flatten_error, hook, take_map, uses_tc_filters};
+use crate::{PortSet, flatten_error, take_map, tcx, uses_tc_filters};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TunnelProgram {
@@ -36,7 +36,7 @@ impl TunnelProgram {
         matches!(self, Self::Clamp | Self::Reply)
     }
 
-    /// Returns whether the program is a tc filter, which outlives this process, or a tcx link.
+    /// Returns whether the program is a tc filter, or runs at a tcx hook.
     ///
     /// A kernel's tunnel must stay filtered. Without CAP_SYS_ADMIN, only a filter can then be
     /// replaced in one step, and two `Admit` programs in a row would drop everything.
@@ -87,14 +87,12 @@ const VIP: u32 = 1;
 const ATM: u32 = 2;
 const ENDPOINT: u32 = 4;
 
-/// The loaded programs and their maps. Those on a tunnel device last as long as the device.
+/// The loaded programs and their maps. Attached programs outlive this process.
 pub struct TunnelObject {
     object: Ebpf,
     settings: Array<MapData, [u32; 5]>,
     addresses: Hashed<[u8; 16], u32>,
     ports: Hashed<u32, u64>,
-    /// The tcx links, by program and by the index of the interface.
-    links: BTreeMap<(TunnelProgram, u32), SchedClassifierLink>,
 }
 
 impl TunnelObject {
@@ -110,7 +108,6 @@ impl TunnelObject {
             settings: take_map(&mut object, "atm_settings")?,
             addresses: Mirror::new(take_map(&mut object, "atm_addresses")?),
             ports: Mirror::new(take_map(&mut object, "atm_open")?),
-            links: BTreeMap::new(),
             object,
         };
         Ok((loaded, counters))
@@ -165,12 +162,7 @@ impl TunnelObject {
             let (priority, handle) = (TunnelProgram::PRIORITY, program.handle());
             return attach_filter(loaded, name, egress, priority, handle);
         }
-        let last = TcAttachOptions::TcxOrder(LinkOrder::last());
-        let link = loaded.attach_with_options(name, hook(egress), last);
-        let link = link.and_then(|link| loaded.take_link(link));
-        self.links
-            .insert((program, index), link.map_err(flatten_error)?);
-        Ok(())
+        tcx::attach_last(index, egress, loaded.fd().map_err(flatten_error)?.as_fd())
     }
 }
 

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
-use dataplane_bpf::Lasting;
 use rtnetlink::packet_core::NLM_F_CREATE;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType};
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
@@ -68,19 +67,20 @@ pub(crate) fn remove_empty_clsact(link: u32) -> io::Result<()> {
 /// sees only the IDs of a hook's programs. A note is a route, which lasts as long as a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Note {
-    pub(crate) program: Lasting,
+    /// The number of the program, which is below 16.
+    pub(crate) program: u32,
     pub(crate) link: u32,
     pub(crate) id: u32,
 }
 
 impl Note {
-    pub(crate) fn all(program: Lasting) -> io::Result<Vec<Self>> {
+    pub(crate) fn all(program: u32) -> io::Result<Vec<Self>> {
         dump(routes_in(NOTES_TABLE), |found: &mut Vec<Self>, message| {
             if let RouteNetlinkMessage::NewRoute(route) = &message
                 && let fields = RouteAttributes::from_message(route)
                 && fields.table == NOTES_TABLE
                 && let Some(IpAddr::V4(destination)) = fields.prefix
-                && destination.to_bits() >> LINK_BITS == program as u32
+                && destination.to_bits() >> LINK_BITS == program
             {
                 let (link, id) = (destination.to_bits() % (1 << LINK_BITS), fields.metric);
                 found.push(Self { program, link, id });
@@ -103,7 +103,7 @@ impl Note {
     }
 
     fn message(self) -> RouteMessage {
-        let destination = Ipv4Addr::from_bits((self.program as u32) << LINK_BITS | self.link);
+        let destination = Ipv4Addr::from_bits(self.program << LINK_BITS | self.link);
         let mut message = RouteMessage::default();
         let header = &mut message.header;
         (header.address_family, header.destination_prefix_length) = (AddressFamily::Inet, 32);

@@ -33,7 +33,7 @@ pub(super) fn send(lab: &Hosts, server: IpAddr, (vip, port): (IpAddr, u16), len:
 
 /// Checks that a small datagram arrives, and one whose outer packet is fragmented.
 #[track_caller]
-fn assert_datagrams_arrive(lab: &Hosts, server: IpAddr, vip: IpAddr) {
+pub(super) fn assert_datagrams_arrive(lab: &Hosts, server: IpAddr, vip: IpAddr) {
     let service = listen(vip, 5353);
     for len in [10, 2000] {
         send(lab, server, (vip, 5353), len);

@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chaos_tests::lab::skipped;
+use dataplane_bpf::tcx;
+use dataplane_bpf::testing::lacks_bpf;
 use node::real_server::role::{Decapsulation, Method, Plan, clean_up, start};
 
 use super::encapsulator::TunnelSender;
-use super::flushed::{listen, send};
+use super::flushed::{assert_datagrams_arrive, listen, send};
 use super::hosts::{CLIENT, EXISTING_VIP, Hosts, SERVER, SERVER6, VIP, VIP2};
 use super::tunnel::{COMBINATIONS, datagram, plan_to};
 use super::{plan, start_with};
@@ -19,14 +21,15 @@ fn start_lab() -> Option<Hosts> {
     Hosts::start().filter(|_| !lacks_decapsulation())
 }
 
-/// Returns the lines of a snapshot, without their order, the links' indexes and the random address
-/// of an ip6tnl device.
+/// Returns the lines of a snapshot, without their order, the links' indexes, the programs' IDs and
+/// the random address of an ip6tnl device.
 fn state(lab: &Hosts) -> BTreeSet<String> {
     let snapshot = lab.snapshot();
     // A device that stays keeps its other IPv6 settings when IPv6 is turned off there.
     let matters = |it: &&str| !it.contains("ipv6/conf/atmtun0") || it.contains("disable_ipv6");
     let lines = snapshot.lines().filter(matters);
     let lines = lines.filter_map(|line| line.split(" permaddr ").next());
+    let lines = lines.filter_map(|line| line.split(" table 7418 ").next());
     let unnumbered = |line: &str| line.trim_start_matches(char::is_numeric).to_owned();
     lines.map(unnumbered).collect()
 }
@@ -117,6 +120,33 @@ fn a_direct_server_loses_nothing_in_a_restart_or_a_failed_start() {
         lab.on_server(async || start(direct(&[VIP, SERVER])).await.unwrap_err());
         restart(&lab, true, direct(&[VIP]));
     });
+}
+
+/// Returns the number of programs at the egress hook of the server's interface.
+fn clamps(lab: &Hosts) -> usize {
+    let index = lab.server("ip -o link show eth0");
+    let index = index.split(':').next().unwrap().parse().unwrap();
+    let at_tcx = lab.on("serv1", || tcx::programs(index, true).unwrap_or_default());
+    let filters = lab.server("tc filter show dev eth0 egress");
+    at_tcx.len() + filters.matches("atm_clamp").count()
+}
+
+#[test]
+fn the_tunnel_needs_neither_the_process_nor_its_table() {
+    let Some(lab) = start_lab().filter(|_| !lacks_bpf()) else {
+        return;
+    };
+    for (server, vip, _) in COMBINATIONS {
+        restart(&lab, true, plan_to(&lab, server));
+        let decapsulation = restart(&lab, true, plan_to(&lab, server));
+        lab.server("nft flush ruleset");
+        assert_eq!(clamps(&lab), 1, "{vip} in {server}");
+        if decapsulation == Decapsulation::Kernel {
+            assert_datagrams_arrive(&lab, server, vip);
+        }
+        undo(&lab);
+        assert_eq!(clamps(&lab), 0, "{vip} in {server}");
+    }
 }
 
 /// The first role has its filter in the table and no programs, like that of version 0.2.0.

@@ -147,7 +147,7 @@ pub(super) async fn keep_tunnel_rule(is_wanted: bool) -> Result<bool, ServerRole
 
 /// Detaches the programs that outlive the process. Returns whether there were any.
 pub(super) async fn detach_programs() -> Result<bool, ServerRoleError> {
-    let detached = blocking(TunnelPrograms::detach_filters).await;
+    let detached = blocking(TunnelPrograms::detach_all).await;
     detached.map_err(refused("detach the BPF programs of the tunnel".to_owned()))
 }
 
