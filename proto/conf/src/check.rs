@@ -28,7 +28,7 @@ use super::parse::{self, ParsedStatement, Tree};
 use super::places::{ConfigPath, SourceMap};
 use super::print::print;
 use super::types::{AtmPool, Config, HostAddr};
-use super::{references, resolve, values};
+use super::{never_served, references, resolve, values};
 use reader::Reader;
 
 /// The result of validating a configuration file.
@@ -100,6 +100,9 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
     resolve::check_addresses(&draft, &BTreeMap::new(), &mut |finding| {
         findings.push(at_place(finding))
     });
+    if !findings.has_errors() {
+        never_served::check(&draft, &mut |finding| findings.push(at_place(finding)));
+    }
 
     // The canonical form spells out all defaults, so it can be larger than the file. It must also
     // fit the size limit, or it could not be read back.

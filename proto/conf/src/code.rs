@@ -183,6 +183,8 @@ codes! {
     OutsideNetwork = "outside-network",
     /// A `nat` server is outside the `Subnet` of the `NAT` block.
     OutsideSubnet = "outside-subnet",
+    /// A service or a server can get no connection as it is written.
+    NeverServed = "never-served",
 }
 
 impl Code {

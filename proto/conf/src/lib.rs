@@ -20,6 +20,7 @@ mod former_defaults;
 mod keywords;
 mod lex;
 mod nat;
+mod never_served;
 mod on_atm;
 mod parse;
 mod part;

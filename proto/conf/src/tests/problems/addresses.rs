@@ -9,6 +9,7 @@ use super::{BASE, Case, codes};
 pub(crate) const CASES: &[Case] = cases! {
     "tcp:25 mine"
         => "tcp:25 mine allow=10.0.0.0/8,fd00::1" []
+        => "tcp:25 mine allow=fd00::/8" [NeverServed "smtp"]
         => "tcp:25 mine allow=10.0.0.1/8" [BadAddress "10.0.0.1/8"]
         => "tcp:25 mine allow=10.0.0.1," [BadAddress "10.0.0.1,"];
     "VirtualHost 10.1.0.100"

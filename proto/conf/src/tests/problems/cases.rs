@@ -157,6 +157,7 @@ pub(crate) const CASES: &[Case] = cases! {
         => "tcp:143 connect send=hello agent-login=/login" [OptionWithoutEffect "/login"]
         => "tcp:143 connect expect=master standby=slave" []
         => "tcp:143 mine standby=yes" []
+        => "tcp:143 connect expect=role:master standby=role" [NeverServed "imap"]
         => "tcp:143 imapAgent standby=yes" [StandbyNotPossible "imapAgent"]
         => "tcp:143 Connect standby=slave" [StandbyNotPossible "Connect"]
         => "tcp:143 Connect expect=role standby=role:slave" [StandbyNotPossible "Connect"]
@@ -235,7 +236,10 @@ pub(crate) const CASES: &[Case] = cases! {
         => "\u{feff}NETWORKMASK 24\n\n" [];
     "Subnet 10.1.0.0 255.255.255.0" => "Subnet 10.1.0.0/24" [];
     "tcp:25 mine" => "TCP:25 mine Sticky Scheduler=WLC replication=async persist=5m mask=24" [];
-    "  AddServer serv2 smtp/2 imap/1\n" => "AddServer serv2 smtp/2\nAddServer serv2 imap/0\n" [];
+    "  AddServer serv2 smtp/2 imap/1\n" => "AddServer serv2 smtp/2\nAddServer serv2 imap/1\n" [];
+    "serv1 smtp/1" => "serv1 smtp/0" [];
+    "imap/1" => "imap/0" [NeverServed "imap"];
+    "10.1.0.11 tunnel" => "127.0.0.1 tunnel" [NeverServed "127.0.0.1"];
     "tcp:143 imapAgent" => "udp:25 none" [];
     "EndServers\n" => "EndServers\nServers\nEndServers\n" [];
 };
