@@ -11,6 +11,7 @@ use conf::{Config, Diagnostic, PrefixLength, Severity};
 use failover::members::PeerAddr;
 use futures_util::future::join_all;
 use model::command::Control;
+use model::config::noted_addresses;
 use model::ids::ConfigNumber;
 use model::server::{Names, Resolved};
 use model::state::{ConfigVersion, State};
@@ -107,15 +108,16 @@ pub(crate) enum ClusterFileError {
 impl ClusterFile {
     /// Reads and validates a file, and resolves its host names. An error quotes the file.
     pub(crate) async fn load(path: &Path) -> Result<Self, ClusterFileError> {
-        Ok(Self::read(path, &KnownHosts::default()).await?.file)
+        Ok(Self::read(path, None).await?.file)
     }
 
     /// Like [`load`](Self::load), but for the daemon: an error [quotes no secret](for_log). Also
     /// returns the warnings.
     pub(crate) async fn load_for_log(
         path: &Path,
+        last: Option<&Self>,
     ) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
-        let mut read = Self::read(path, &KnownHosts::default()).await;
+        let mut read = Self::read(path, last).await;
         if let Err(ClusterFileError::Invalid {
             rendered, logged, ..
         }) = &mut read
@@ -125,8 +127,9 @@ impl ClusterFile {
         read.map(|it| (it.file, it.warnings))
     }
 
-    /// Like [`load`](Self::load), but uses `known` addresses and returns the warnings.
-    pub(crate) async fn read(path: &Path, known: &KnownHosts) -> Result<Parsed, ClusterFileError> {
+    /// Like [`load`](Self::load), but returns the warnings. A name that does not resolve gets its
+    /// address in the `last` version in force. A new host has none, and uses the file's note.
+    pub(crate) async fn read(path: &Path, last: Option<&Self>) -> Result<Parsed, ClusterFileError> {
         let bytes = helper::read_file(path).map_err(|source| ClusterFileError::Read {
             path: path.to_owned(),
             source,
@@ -134,10 +137,11 @@ impl ClusterFile {
         let name = path.display().to_string();
         let checked = conf::check_bytes(&name, &bytes);
         let source = String::from_utf8_lossy(&bytes).into_owned();
-        Self::finish(&name, source, checked, known).await
+        let hosts = last.map_or_else(|| noted_addresses::read(&source), |it| it.hosts.clone());
+        Self::finish(&name, source, checked, &KnownHosts::fallback(hosts)).await
     }
 
-    /// Like [`read`](Self::read), but takes the text.
+    /// Like [`read`](Self::read), but takes the text and the `known` addresses.
     pub(crate) async fn parse(
         name: &str,
         source: String,

@@ -1,11 +1,13 @@
 //! Creates, lists and revokes join tokens, and admits hosts on the leader (ADR-0038).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use model::access::joining::{Applicant, HostRole, JoinToken, Place, last_member};
 use model::access::{init_token, server_file};
 use model::command::Control;
+use model::config::noted_addresses;
 use model::health::{ClusterEvent, EventKind};
 use model::server::Resolved;
 use proto::admin::v1;
@@ -223,6 +225,7 @@ pub(super) async fn admit_host(
         HostRole::Atm | HostRole::Witness if from == place.address => with_host.source.clone(),
         HostRole::Atm | HostRole::Witness => server_file::for_stranger(&with_host.resolved()),
     };
+    let source = note_addresses(source, added_version.max(number.0), with_host);
     let pools = with_host.config.server_pools.iter();
     let is_in_pool = pools
         .flat_map(|it| &it.servers)
@@ -242,6 +245,17 @@ pub(super) async fn admit_host(
         has_joined: outcome.is_some(),
         error: outcome.unwrap_or_default(),
     })
+}
+
+/// Adds the addresses that `file` has for the names in `source`, and for no others.
+fn note_addresses(source: String, version: u64, file: &ClusterFile) -> String {
+    let words = conf::words(&source).into_iter().flatten();
+    let names = words.map(|it| it.trim_end_matches('.').to_ascii_lowercase());
+    let hosts = BTreeMap::from_iter(names.filter_map(|it| file.hosts.get_key_value(&it)));
+    match hosts.is_empty() {
+        true => source,
+        false => noted_addresses::append(&source, version, hosts.into_iter()),
+    }
 }
 
 /// Hashes the text by which a host marks its retries, so that a reader of the events cannot pose as

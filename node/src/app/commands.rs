@@ -15,7 +15,7 @@ use super::{App, Failure, atm_role, find_roles, interfaces};
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster::rpc::channels::admin_client;
-use crate::cluster_file::{ClusterFile, KnownHosts};
+use crate::cluster_file::ClusterFile;
 use crate::host::{Host, KeyringError, Programs, listener, realtime, user};
 use crate::real_server::role;
 use crate::settings::Settings;
@@ -33,8 +33,7 @@ impl App {
     pub async fn check(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
         user::configured_user(settings)?;
         let last = atm_role::last_in_force(&settings.data_dir);
-        let known = KnownHosts::fallback(last.map(|it| it.hosts).unwrap_or_default());
-        let parsed = ClusterFile::read(&settings.cluster_config, &known).await?;
+        let parsed = ClusterFile::read(&settings.cluster_config, last.as_ref()).await?;
         let file = parsed.file;
         let (_, part) = find_roles(settings, host, Ok(file.clone()))?;
         let settings = &interfaces::complete(settings, host, &[&file], &part)?;

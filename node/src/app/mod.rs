@@ -258,7 +258,8 @@ async fn configuration(
     host: &dyn Host,
 ) -> Result<ClusterFile, ClusterFileError> {
     let own = &own_names(host, settings.name.as_deref());
-    let loaded = ClusterFile::load_for_log(&settings.cluster_config).await;
+    let last = atm_role::last_in_force(&settings.data_dir);
+    let loaded = ClusterFile::load_for_log(&settings.cluster_config, last.as_ref()).await;
     let file = loaded.map(|(file, warnings)| {
         // A server's file need not describe a whole cluster.
         if !warnings.is_empty() && file.part(own).atm.is_some() {
@@ -266,7 +267,7 @@ async fn configuration(
         }
         file
     });
-    let Some(last) = atm_role::last_in_force(&settings.data_dir) else {
+    let Some(last) = last else {
         return file;
     };
     match file {

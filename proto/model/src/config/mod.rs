@@ -5,6 +5,7 @@ pub mod catalog;
 pub mod effects;
 pub mod entries;
 pub(crate) mod names;
+pub mod noted_addresses;
 pub(crate) mod numbering;
 pub(crate) mod offers;
 pub mod parts;

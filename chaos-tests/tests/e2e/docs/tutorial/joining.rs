@@ -297,6 +297,25 @@ fn hosts_join_at_once_and_without_the_first_and_never_found_a_group() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn a_name_that_no_longer_resolves_keeps_no_host_from_joining() {
+    let Some(hosts) = Hosts::install() else {
+        return;
+    };
+    hosts.run(
+        "atm1",
+        "cp /etc/hosts /root/hosts; echo 10.1.0.11 app.invalid >> /etc/hosts",
+    );
+    hosts.init("atm1", &CONFIGURATION.replace("10.1.0.11", "app.invalid"));
+    hosts.run("atm1", "cat /root/hosts > /etc/hosts");
+    for (host, role) in [("atm2", "atm"), ("serv1", "server")] {
+        let output = hosts.run(host, &join(1, &hosts.token("atm1", role)));
+        let kept = "app.invalid no longer resolves, and keeps 10.1.0.11";
+        assert!(output.contains(kept), "{output}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn a_join_that_is_killed_can_be_repeated() {
     let Some(hosts) = Hosts::start() else { return };
     let command = join(1, &hosts.token("atm1", "atm"));
