@@ -74,8 +74,7 @@ impl Catalog {
 
     /// Returns true if the named service sends all connections to one server.
     pub fn is_single_writer(&self, service: &str) -> bool {
-        let mut services = self.current.iter().flat_map(|it| &it.config.services);
-        services.any(|known| known.is_single_writer() && known.name == service)
+        self.offers.single_writers.contains(service)
     }
 
     pub(crate) fn has_role(&self, server: ServerId, service: &str) -> bool {

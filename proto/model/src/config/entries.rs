@@ -10,8 +10,8 @@ use super::names::Resolved;
 use crate::Prefix;
 use crate::ids::ConfigNumber;
 
-/// Number of configuration versions kept for `config show --version`. Each takes a few KiB, so the
-/// history adds little to a snapshot.
+/// Number of configuration versions kept for `config show --version`. Each takes the size of its
+/// file, in memory and in a snapshot.
 pub const VERSIONS_MAX: usize = 64;
 
 /// The source text and metadata of a configuration version. The parsed form is kept separately, in

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::{Config, ForwardingMethod, HostAddr, PooledService, Service};
+use conf::{Config, ForwardingMethod, HostAddr, OnDown, PooledService, Service};
 
 use crate::SharedList;
 use crate::config::catalog::Catalog;
@@ -27,6 +27,10 @@ pub(crate) struct Offers {
     group_of: Vec<Option<usize>>,
     settings: Vec<Option<Settings>>,
     by_server: BTreeMap<ServerId, ServerOffers>,
+    /// The names of the `Service` lines that have a single writer.
+    pub(crate) single_writers: BTreeSet<String>,
+    /// The names of the `Service` lines that have `on-down=reset`.
+    pub(crate) resetting: BTreeSet<String>,
 }
 
 /// The servers shared by all virtual services that have the same pools and service name.
@@ -108,7 +112,15 @@ impl Offers {
         servers: &BTreeMap<ServerId, ServerEntry>,
         services: &BTreeMap<VirtualServiceId, ServiceEntry>,
     ) -> Self {
-        let mut offers = Self::default();
+        let names = |is_meant: fn(&Service) -> bool| {
+            let meant = config.services.iter().filter(|it| is_meant(it));
+            meant.map(|it| it.name.clone()).collect()
+        };
+        let mut offers = Self {
+            single_writers: names(Service::is_single_writer),
+            resetting: names(|it| it.on_down == OnDown::Reset),
+            ..Self::default()
+        };
         let last = services.iter().rfind(|(_, entry)| entry.configured);
         let len = last.map_or(0, |(id, _)| usize::from(id.0) + 1);
         (offers.group_of, offers.settings) = (vec![None; len], vec![None; len]);

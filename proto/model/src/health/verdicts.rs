@@ -210,8 +210,7 @@ impl<'a> Availability<'a> {
 
     /// Returns the servers that are down, if the service has `on-down=reset`.
     fn reset_on_down(self, service: VirtualServiceId) -> Vec<ServerId> {
-        let (Some(entry), Some(current)) = (self.checked_service(service), &self.catalog.current)
-        else {
+        let Some(entry) = self.checked_service(service) else {
             return Vec::new();
         };
         if let Some(pooled) = entry.pooled {
@@ -219,12 +218,7 @@ impl<'a> Availability<'a> {
             servers.retain(|it| pooled.service.on_down == OnDown::Reset && self.fails(*it, HOST));
             return servers;
         }
-        let config = &current.config;
-        let resets = config
-            .services
-            .iter()
-            .any(|known| known.name == entry.name && known.on_down == OnDown::Reset);
-        if !resets {
+        if !self.catalog.offers.resetting.contains(entry.name) {
             return Vec::new();
         }
         let mut servers: BTreeSet<ServerId> =

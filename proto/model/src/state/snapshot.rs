@@ -4,6 +4,7 @@
 //! head (an `atm/store/v1` message), one record per connection, one per phase other than `Active`,
 //! one per sticky client, and one per client's stored server. Derived data is not stored.
 
+use prost::Message;
 use sha2::{Digest, Sha256};
 
 use crate::config::catalog::Catalog;
@@ -14,7 +15,7 @@ use crate::level::{Level, UnknownLevel};
 use crate::planted::{self, Bug};
 use crate::state::State;
 use crate::state::records::Records;
-use crate::state::stored::{MalformedRecord, Stored};
+use crate::state::stored::MalformedRecord;
 use crate::violation::Violation;
 
 #[derive(Debug, thiserror::Error)]
@@ -51,10 +52,10 @@ impl State {
 
     /// Streams the canonical encoding to `write` in pieces, without buffering all of it.
     pub fn encode_to(self, write: &mut dyn FnMut(&[u8])) {
-        let head = self.to_bytes();
+        let head_len: usize = self.head_parts().map(|it| it.encoded_len()).sum();
         write(&[self.roster.level.0]);
-        write(&(head.len() as u64).to_be_bytes());
-        write(&head);
+        write(&(head_len as u64).to_be_bytes());
+        self.head_parts().for_each(|it| write(&it.encode_to_vec()));
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
         let carried = self.records.connections.len().saturating_sub(left_out);
         let mut phases = Vec::new();
@@ -81,7 +82,7 @@ impl State {
         let (len, rest) = rest.split_first_chunk::<8>().ok_or_else(truncated)?;
         let len = usize::try_from(u64::from_be_bytes(*len)).map_err(|_| truncated())?;
         let (head, records) = rest.split_at_checked(len).ok_or_else(truncated)?;
-        let mut state = Self::from_bytes(head)?;
+        let mut state = Self::from_head(head)?;
         if state.level() != level {
             return Err(MalformedRecord::Field("format_level").into());
         }

@@ -251,3 +251,23 @@ fn the_removed_services_of_a_part_cannot_use_up_the_ids() {
     assert!(refusal.unwrap().to_string().contains("removed services"));
     assert_eq!(state.services().len(), 4 * usize::from(SERVICES));
 }
+
+#[test]
+fn a_snapshot_never_copies_the_whole_history() {
+    let (mut state, text) = (
+        State::default(),
+        FILE.to_owned() + &"# padding\n".repeat(1000),
+    );
+    for _ in 0..10 {
+        let version = Control::apply_text(&text, [].into(), None, "root");
+        apply(&mut state, version.unwrap());
+    }
+    let mut pieces = Vec::new();
+    (state.clone()).encode_to(&mut |piece| pieces.push(piece.to_vec()));
+    assert!(pieces.iter().all(|piece| piece.len() < 2 * text.len()));
+    let decoded = State::decode(&pieces.concat()).unwrap();
+    assert_eq!(
+        (decoded.versions().len(), decoded.versions()),
+        (10, state.versions())
+    );
+}

@@ -2,10 +2,12 @@
 //! except for connections and sticky clients, which follow it as fixed-width records.
 
 use std::collections::BTreeMap;
+use std::iter::once;
 use std::sync::Arc;
 use std::time::Duration;
 
 use conf::Config;
+use prost::Message;
 use store::r#override::Mode as ModeForm;
 
 use super::command::{
@@ -37,10 +39,40 @@ use crate::state::{
     ConfigVersion, Current, IfaceEntry, MemberEntry, ServerEntry, ServiceEntry, State,
 };
 
-impl Stored for State {
-    type Form = store::State;
+impl State {
+    /// Returns the head as messages whose encodings add up to that of the whole. Each version is a
+    /// message of its own, so that the history is never copied at once.
+    pub(crate) fn head_parts(&self) -> impl Iterator<Item = store::State> {
+        // The fields must be in the order of their numbers.
+        let level = store::State {
+            format_level: self.roster.level.0.into(),
+            ..Default::default()
+        };
+        let versions = self.catalog.versions.iter();
+        let versions = versions.map(|(number, version)| store::State {
+            versions: vec![store::NumberedVersion {
+                number: number.0,
+                version: Some(version.to_form()),
+            }],
+            ..Default::default()
+        });
+        once(level).chain(versions).chain(once(self.head_rest()))
+    }
 
-    fn to_form(&self) -> store::State {
+    /// Decodes a head, by the rule of [`Stored::from_bytes`].
+    pub(crate) fn from_head(bytes: &[u8]) -> Result<Self, MalformedRecord> {
+        let state = Self::from_form(store::State::decode(bytes)?)?;
+        let rest = (state.head_parts()).try_fold(bytes, |rest, part| {
+            rest.strip_prefix(&*part.encode_to_vec())
+        });
+        match rest {
+            Some([]) => Ok(state),
+            Some(_) | None => Err(MalformedRecord::Other),
+        }
+    }
+
+    /// Returns all of the head that follows the versions.
+    fn head_rest(&self) -> store::State {
         let Health {
             down,
             outages,
@@ -51,16 +83,10 @@ impl Stored for State {
             next_run,
             roles,
         } = &self.health;
-        let versions = self.catalog.versions.iter();
         let members = self.roster.members.iter();
         store::State {
-            format_level: self.roster.level.0.into(),
-            versions: versions
-                .map(|(number, version)| store::NumberedVersion {
-                    number: number.0,
-                    version: Some(version.to_form()),
-                })
-                .collect(),
+            format_level: 0,
+            versions: Vec::new(),
             config: self.current().map(|current| current.file.to_form()),
             leader_epoch: self.leader_epoch().map(Stored::to_form),
             members: members
