@@ -26,6 +26,7 @@ pub use app::{
     App, AtmView, Failure, GroupMember, RaftRole, drop_root, hangup, helper_failure,
     run_as_first_process, run_helper, run_process, stop_signals,
 };
+pub use host::allocator::limit_allocator;
 pub use host::workers::runtime;
 pub use host::{
     BgpStream, Caller, Change, CheckThread, ConnectOptions, ConnectionInfo, EthernetLink,

@@ -68,6 +68,7 @@ fn try_main(args: &Args) -> Result<(), Failure> {
     if !args.check && !args.reload {
         node::drop_root(&settings)?;
     }
+    node::limit_allocator(&settings);
     let runtime = node::runtime(&settings).map_err(Failure::runtime)?;
     let outcome = runtime.block_on(async {
         let report = if args.check {

@@ -1,5 +1,6 @@
 //! The daemon's interface to the operating system. Tests substitute a simulated [`Host`].
 
+pub(crate) mod allocator;
 mod api_thread;
 pub(crate) mod arrivals;
 pub(crate) mod caller;
