@@ -104,7 +104,7 @@ impl<'p> CheckSession<'p> {
             return Err(HANDSHAKE.failed(Cause::Unencrypted(quoted_unread)));
         }
         let stream = self.stream.take().ok_or_else(|| closed_error(&HANDSHAKE))?;
-        let encrypted = tls::client(stream, self.target, self.options).await;
+        let encrypted = Box::pin(tls::client(stream, self.target, self.options)).await;
         self.stream = Some(encrypted.map_err(|cause| HANDSHAKE.failed(cause))?);
         Ok(())
     }

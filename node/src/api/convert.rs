@@ -359,7 +359,8 @@ pub(super) fn servers(
         .map(|target| (target.server, target.service.as_str()))
         .collect();
     let server_status = |(id, entry): (&ServerId, &ServerEntry)| {
-        let mut services: Vec<v1::ServerServiceStatus> = Vec::new();
+        let count = uses.get(id).map_or(0, BTreeMap::len);
+        let mut services = Vec::<v1::ServerServiceStatus>::with_capacity(count);
         let mut places: BTreeMap<&str, usize> = BTreeMap::new();
         for (service_id, usage) in uses.get(id).into_iter().flatten() {
             let name = state.catalog().offered_as(*service_id);

@@ -38,17 +38,19 @@ const PROGRAMS_MAX: usize = 32;
 const SLOW_AT_VIP_MAX: usize = 128;
 
 /// The resources that all checks of this ATM share.
-#[derive(Clone)]
 pub(super) struct Checks {
     own: CheckSlots,
     external: CheckSlots,
-    slow_at_vip: Arc<Semaphore>,
+    slow_at_vip: Semaphore,
     programs: Programs,
     pinger: Pinger,
     /// This host's own addresses.
     addresses: Vec<IpAddr>,
     open_path: OpenPath,
-    path: Arc<Mutex<ProbePathState>>,
+    /// Never locked during work that blocks, because each waiting check would need a thread.
+    path: Mutex<ProbePathState>,
+    /// Held by the check that opens the probe path.
+    opening: tokio::sync::Mutex<()>,
     pub(super) replies: Arc<Replies>,
 }
 
@@ -57,17 +59,16 @@ pub(super) type OpenPath = Arc<dyn Fn() -> io::Result<ProbePath> + Send + Sync>;
 
 /// Concurrency limits. Targets whose last check timed out use a separate pool, so thousands of dead
 /// services never delay the check of a live one.
-#[derive(Clone)]
 struct CheckSlots {
-    prompt: Arc<Semaphore>,
-    slow: Arc<Semaphore>,
+    prompt: Semaphore,
+    slow: Semaphore,
 }
 
 impl CheckSlots {
     fn new(turns: usize) -> Self {
         Self {
-            prompt: Arc::new(Semaphore::new(turns)),
-            slow: Arc::new(Semaphore::new(turns)),
+            prompt: Semaphore::new(turns),
+            slow: Semaphore::new(turns),
         }
     }
 
@@ -122,12 +123,13 @@ impl Checks {
         Self {
             own: CheckSlots::new(descriptors.clamp(1, CHECKS_MAX)),
             external: CheckSlots::new(PROGRAMS_MAX),
-            slow_at_vip: Arc::new(Semaphore::new(SLOW_AT_VIP_MAX)),
+            slow_at_vip: Semaphore::new(SLOW_AT_VIP_MAX),
             programs,
             pinger,
             addresses,
             open_path,
-            path: Arc::default(),
+            path: Mutex::default(),
+            opening: Default::default(),
             replies,
         }
     }
@@ -139,14 +141,25 @@ impl Checks {
         spec: &CheckSpec,
         history: &mut History,
     ) -> Result<Option<Role>, CheckError> {
-        let (time, begun) = (spec.timeout, Instant::now());
         history.passed_at_vip = false;
+        // A check needs much more memory than a target between checks, so each kind is boxed.
+        if let Some(vip) = spec.vip
+            && let Some(at) = self.probe_address(spec, vip).await
+        {
+            return Box::pin(self.check_at_vip(spec, (vip, at), history)).await;
+        }
+        Box::pin(self.ask(spec, None, spec.timeout, &mut history.is_slow)).await
+    }
+
+    /// Checks a target at `vip`, which the probe address `at` leads to.
+    async fn check_at_vip(
+        &self,
+        spec: &CheckSpec,
+        (vip, at): (IpAddr, IpAddr),
+        history: &mut History,
+    ) -> Result<Option<Role>, CheckError> {
+        let (time, begun) = (spec.timeout, Instant::now());
         let is_slow = &mut history.is_slow;
-        let vip = spec.vip;
-        let Some((vip, at)) = vip.and_then(|vip| Some((vip, self.probe_address(spec, vip)?)))
-        else {
-            return self.ask(spec, None, time, is_slow).await;
-        };
         // Beyond the limit, only a reply at the server's own address earns a check at the VIP. That
         // must not be the rule, because a service may reply at the VIP alone.
         let turn = is_slow.then(|| self.slow_at_vip.try_acquire());
@@ -160,7 +173,7 @@ impl Checks {
         // probe path. It starts halfway through the timeout, so that both checks finish within one
         // timeout.
         let mut is_slow_there = *is_slow;
-        let own = self.ask(spec, None, time / 2, &mut is_slow_there);
+        let own = async { Box::pin(self.ask(spec, None, time / 2, &mut is_slow_there)).await };
         let mut asked = pin!(self.ask(spec, Some((vip, at)), time, is_slow));
         let (at_vip, own) = match tokio::time::timeout(time / 2, &mut asked).await {
             Ok(Ok(role)) => (Ok(role), Ok(role)),
@@ -187,7 +200,8 @@ impl Checks {
             }
             (Err(CheckError::NoResponse(why)), Ok(role)) => {
                 let since = *history.fails_since.get_or_insert(begun);
-                self.silent_at_vip(spec, vip, why, since).map(|()| role)
+                self.silent_at_vip(spec, vip, why, since).await?;
+                Ok(role)
             }
             (Err(CheckError::Failed(_) | CheckError::NoResponse(_)), own) => {
                 history.fails_since = None;
@@ -228,7 +242,8 @@ impl Checks {
                 }
                 options.known_as = vip.map(|(vip, _)| vip);
                 options.standby_text = standby;
-                let check = checks::check_within(agent, &at, &options, time);
+                let check =
+                    async { Box::pin(checks::check_within(agent, &at, &options, time)).await };
                 let done = self.own.within(time, is_slow, check).await;
                 let Err(failure) = done else {
                     return Ok(passed);
@@ -254,7 +269,7 @@ impl Checks {
                     call: Call::for_target(&at),
                     limits: ProgramLimits::within(time),
                 });
-                let ended = self.external.within(time, is_slow, run).await;
+                let ended = self.external.within(time, is_slow, Box::pin(run)).await;
                 let path = path.clone();
                 match &ended {
                     _ if standby.is_some_and(|text| ended.has_printed(&text)) => {
@@ -407,6 +422,8 @@ pub(super) fn phase(interval: Duration, seed: &impl std::hash::Hash) -> Duration
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use conf::{AgentOptions, ForwardingMethod};
 
     use super::*;
@@ -611,6 +628,55 @@ mod tests {
             );
             assert_eq!(checks.probe_path_error().as_deref(), Some(why));
         }
+    }
+
+    #[test]
+    fn checks_that_wait_for_the_probe_path_need_no_threads() {
+        let threads = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&threads);
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .on_thread_start(move || _ = count.fetch_add(1, Ordering::Relaxed))
+            .build()
+            .unwrap();
+        let open = || {
+            std::thread::sleep(Duration::from_millis(500));
+            Err(io::Error::other("no TUN"))
+        };
+        let checks = Arc::new(Checks::new(
+            vec![[10, 1, 0, 1].into()],
+            Arc::new(open),
+            programs(),
+            Pinger::new(Some(Arc::new(|_| true))),
+            Arc::default(),
+        ));
+        let tasks = [(); 100].map(|()| {
+            let (checks, spec) = (
+                checks.clone(),
+                local(Check::Ping, Some([10, 1, 0, 100].into())),
+            );
+            runtime.spawn(async move { checks.check(&spec, &mut History::default()).await })
+        });
+        for task in tasks {
+            assert_eq!(runtime.block_on(task).unwrap(), Ok(None));
+        }
+        // The second thread takes over while the first one opens the path.
+        assert_eq!(threads.load(Ordering::Relaxed), 2);
+    }
+
+    #[test]
+    fn a_target_keeps_no_memory_for_its_next_check() {
+        let open = Arc::new(|| unreachable!("nothing is checked"));
+        let checks = Checks::new(
+            Vec::new(),
+            open,
+            programs(),
+            Pinger::default(),
+            Arc::default(),
+        );
+        let bytes = size_of_val(&checks.check(&local(Check::Ping, None), &mut History::default()));
+        assert!(bytes <= 512, "{bytes}");
     }
 
     async fn run_locally(check: Check) -> Result<(), CheckError> {

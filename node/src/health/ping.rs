@@ -135,13 +135,14 @@ impl Pinger {
 /// Starts `attempt` up to [`REQUESTS_MAX`] times within `timeout`, and returns the first result.
 async fn repeat<F: Future>(timeout: Duration, attempt: impl Fn() -> F) -> F::Output {
     let attempts = (0..REQUESTS_MAX).map(|number| {
-        let (delay, attempt) = (timeout * number / REQUESTS_MAX, attempt());
+        let (delay, attempt) = (timeout * number / REQUESTS_MAX, &attempt);
         Box::pin(async move {
             // Even a sleep of no time would cost a wakeup.
             if number > 0 {
                 tokio::time::sleep(delay).await;
             }
-            attempt.await
+            // Most attempts never begin, so they get their memory only here.
+            Box::pin(attempt()).await
         })
     });
     select_all(attempts).await.0

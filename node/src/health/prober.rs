@@ -45,7 +45,7 @@ pub(super) struct CheckResult {
     ended: tokio::time::Instant,
     /// The check specification that produced this result. The result is discarded if the target's
     /// specification has since changed.
-    spec: CheckSpec,
+    spec: Arc<CheckSpec>,
     pub(super) outcome: Result<Option<Role>, CheckError>,
     passed_at_vip: bool,
     /// The time since the first of the checks that have failed in a row began.
@@ -82,14 +82,14 @@ pub(super) struct Pace {
 
 /// Owns the check tasks and their results.
 pub(super) struct Prober {
-    pub(super) checks: Checks,
+    pub(super) checks: Arc<Checks>,
     dataplane: Arc<Dataplane>,
     /// This ATM's node ID, which seeds the check schedule so that the ATMs' checks are staggered.
     me: u64,
     thread: Handle,
     tasks: JoinSet<()>,
     pace: watch::Sender<Pace>,
-    running: BTreeMap<CheckTarget, (CheckSpec, AbortHandle)>,
+    running: BTreeMap<CheckTarget, (Arc<CheckSpec>, AbortHandle)>,
     found: BTreeMap<CheckTarget, LastCheck>,
     /// The targets that this ATM cannot check, with the reason.
     unable: BTreeMap<CheckTarget, Reason>,
@@ -126,13 +126,13 @@ impl Prober {
         let opener = Arc::clone(&dataplane);
         let open_path = Arc::new(move || opener.probe_path());
         Self {
-            checks: Checks::new(
+            checks: Arc::new(Checks::new(
                 own,
                 open_path,
                 node.programs.clone(),
                 Pinger::new(pings),
                 Arc::clone(&node.local.replies),
-            ),
+            )),
             dataplane,
             me: node.id.0,
             thread,
@@ -158,7 +158,7 @@ impl Prober {
         self.checks.keep(&vips.collect());
         let (found, unable) = (&mut self.found, &mut self.unable);
         self.running.retain(|target, (spec, task)| {
-            let stays = specs.get(target) == Some(spec);
+            let stays = specs.get(target) == Some(&**spec);
             if !stays {
                 task.abort();
             }
@@ -180,17 +180,18 @@ impl Prober {
                 false => spec.frequency,
             };
             let first = phase(spread, &(self.me, number / TOGETHER));
+            let spec = Arc::new(spec.clone());
             let check = check_forever(
-                self.checks.clone(),
+                Arc::clone(&self.checks),
                 Arc::clone(&self.dataplane),
                 target.clone(),
-                spec.clone(),
+                Arc::clone(&spec),
                 first,
                 self.pace.subscribe(),
                 self.sender.clone(),
             );
             let task = self.tasks.spawn_on(check, &self.thread);
-            self.running.insert(target.clone(), (spec.clone(), task));
+            self.running.insert(target.clone(), (spec, task));
         }
         while self.tasks.try_join_next().is_some() {}
     }
@@ -352,18 +353,19 @@ fn was_answered(outcome: &Result<Option<Role>, CheckError>) -> bool {
     outcome.as_ref().err().is_none_or(CheckError::was_answered)
 }
 
-/// Checks one target periodically until the task is aborted.
+/// Checks one target periodically until the task is aborted. Its large steps are boxed, because
+/// each of thousands of tasks keeps room for its largest step.
 async fn check_forever(
-    checks: Checks,
+    checks: Arc<Checks>,
     dataplane: Arc<Dataplane>,
     target: CheckTarget,
-    spec: CheckSpec,
+    spec: Arc<CheckSpec>,
     first: Duration,
     mut pace: watch::Receiver<Pace>,
     results: ResultSender,
 ) {
     if let Some(vip) = spec.vip {
-        dataplane.firewall().coverage().wait_for_probes(vip).await;
+        Box::pin(dataplane.firewall().coverage().wait_for_probes(vip)).await;
     }
     let first = tokio::time::Instant::now() + first;
     tokio::time::sleep_until(first).await;
@@ -397,12 +399,12 @@ async fn check_forever(
             target: target.clone(),
             took: begun.elapsed(),
             ended: tokio::time::Instant::now(),
-            spec: spec.clone(),
+            spec: Arc::clone(&spec),
             outcome,
             passed_at_vip: history.passed_at_vip,
             failing_for: failing_since.map_or(Duration::ZERO, |it| it.elapsed()),
         };
-        if !results.send(result, is_repeat).await {
+        if !Box::pin(results.send(result, is_repeat)).await {
             return;
         }
         match may_rest && passes >= spec.rise {

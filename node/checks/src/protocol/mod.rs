@@ -41,6 +41,8 @@ const QUIT: QuitCommand = QuitCommand {
 };
 
 /// Connects to the target and runs the check, up to but not including the quit command.
+///
+/// The stages with buffers are boxed, so that the checks of thousands of dead servers stay small.
 pub(crate) async fn run_check<'p>(
     built_in: BuiltInCheck,
     target: &'p Target,
@@ -49,7 +51,7 @@ pub(crate) async fn run_check<'p>(
 ) -> Finished<'p> {
     progress.set(&TRANSPORT);
     if target.transport == Transport::Udp {
-        let outcome = over_udp(built_in, target, options, progress).await;
+        let outcome = Box::pin(over_udp(built_in, target, options, progress)).await;
         return Finished::alone(outcome.map_err(|failure| withhold(failure, options)));
     }
     if options.tls == Tls::StartTls && !built_in.has_starttls() {
@@ -67,7 +69,7 @@ pub(crate) async fn run_check<'p>(
         Ok(connection) => connection,
         Err(failure) => return Finished::alone(Err(failure)),
     };
-    let outcome = run_check_over(built_in, &mut connection).await;
+    let outcome = Box::pin(run_check_over(built_in, &mut connection)).await;
     let outcome = outcome.map_err(|failure| withhold(failure, options));
     let quit = match built_in {
         BuiltInCheck::Http | BuiltInCheck::Connect | BuiltInCheck::Dns => &CLOSE,
@@ -109,7 +111,7 @@ impl Finished<'_> {
     pub(crate) async fn close(self, time_limit: Duration) -> Result<(), CheckFailure> {
         if let Some((connection, quit)) = self.closing {
             let succeeded = self.outcome.is_ok();
-            connection.close(quit, succeeded, time_limit).await;
+            Box::pin(connection.close(quit, succeeded, time_limit)).await;
         }
         self.outcome
     }

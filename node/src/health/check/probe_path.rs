@@ -18,12 +18,17 @@ const REOPEN_AFTER: Duration = Duration::from_secs(10);
 /// The time for which no server must have replied through a probe path before it is recreated.
 const RECREATE_AFTER: Duration = Duration::from_secs(60);
 
+/// The least time between two comparisons of the probe path with the host's interfaces. Each silent
+/// server asks for one.
+const EXAMINE_AFTER: Duration = Duration::from_secs(1);
+
 /// The state of the probe path, which delivers checks to a server's VIP by the same forwarding
 /// method as client traffic.
 #[derive(Default)]
 pub(super) struct ProbePathState {
     open: Option<ProbePath>,
     opened: Option<Instant>,
+    examined: Option<Instant>,
     /// The time and the error of the last failed attempt to open the path.
     failed: Option<(Instant, String)>,
     /// The VIPs that cannot currently be checked, each with the reason. The `bool` in the key is
@@ -50,13 +55,13 @@ impl Checks {
         else {
             return None;
         };
-        let path = lock_in_place(&self.path);
+        let path = self.path.lock();
         path.open.as_ref()?.wrong_source((at, *port).into(), since)
     }
 
     /// Records a reply from a VIP, which proves that the probe path works.
     pub(super) fn note_reply(&self, spec: &CheckSpec, vip: IpAddr) {
-        let mut path = lock_in_place(&self.path);
+        let mut path = self.path.lock();
         path.lacking.remove(&(vip, self.is_local(spec)));
         self.replies.note_reply(Source::Vip(vip));
         // A reply from a local server does not cross the network, so it proves nothing about the
@@ -78,7 +83,7 @@ impl Checks {
     /// The check fails only if another server has replied over the same kind of path in that time.
     /// Otherwise this ATM's probe path is probably broken, for example by a firewall or a network
     /// manager, and failing the check would take all servers down at once.
-    pub(super) fn silent_at_vip(
+    pub(super) async fn silent_at_vip(
         &self,
         spec: &CheckSpec,
         vip: IpAddr,
@@ -86,8 +91,8 @@ impl Checks {
         since: Instant,
     ) -> Result<(), CheckError> {
         let method = spec.method.as_str();
-        let has_path = self.probe_address(spec, vip).is_some();
-        let mut path = lock_in_place(&self.path);
+        let has_path = self.probe_address(spec, vip).await.is_some();
+        let mut path = self.path.lock();
         let peers = path.worked.get(&kind(spec, vip));
         if has_path && peers.is_some_and(|at| *at > since) {
             path.lacking.remove(&(vip, self.is_local(spec)));
@@ -103,8 +108,11 @@ impl Checks {
             // Recreate the probe path, in case another program has reconfigured the TUN device.
             // That interrupts all checks at VIPs, so a single lost check is no reason.
             let is_due = |at: Instant| at.max(since).elapsed() >= RECREATE_AFTER;
-            let is_due = path.opened.is_some_and(is_due);
-            block_in_place(|| drop(path.open.take_if(|it| is_due || it.is_stale())));
+            if path.opened.is_some_and(is_due) {
+                path.open = None;
+            }
+            drop(path);
+            self.close_if_stale();
         }
         Ok(())
     }
@@ -123,12 +131,11 @@ impl Checks {
 
     /// Returns the probe address that reaches `vip` on the server in `spec`, or `None` if the probe
     /// path is unavailable.
-    pub(super) fn probe_address(&self, spec: &CheckSpec, vip: IpAddr) -> Option<IpAddr> {
-        let mut path = lock_in_place(&self.path);
-        let found = self.open_probe_address(&mut path, spec, vip);
-        match found {
+    pub(super) async fn probe_address(&self, spec: &CheckSpec, vip: IpAddr) -> Option<IpAddr> {
+        match self.open_probe_address(spec, vip).await {
             Ok(at) => Some(at),
             Err(why) => {
+                let mut path = self.path.lock();
                 path.lacking.insert((vip, self.is_local(spec)), why);
                 // A VIP stays silent while the path is recreated.
                 if self.replies.is_silent(Source::Vip(vip)) {
@@ -139,36 +146,59 @@ impl Checks {
         }
     }
 
-    fn open_probe_address(
-        &self,
-        path: &mut ProbePathState,
-        spec: &CheckSpec,
-        vip: IpAddr,
-    ) -> Result<IpAddr, String> {
+    async fn open_probe_address(&self, spec: &CheckSpec, vip: IpAddr) -> Result<IpAddr, String> {
         let is_of_vip = |own: &IpAddr| own.is_ipv4() == vip.is_ipv4();
         if !self.addresses.iter().any(is_of_vip) {
             let version = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
             return Err(format!("its interface has no {version} address"));
         }
-        // Another program may have deleted the TUN device.
-        if path.open.as_ref().is_none_or(|path| !path.is_open()) {
-            path.open = None;
+        let at = self.open().await?.through(spec.address, vip, spec.method);
+        at.ok_or_else(|| "there are too many checks at once".to_owned())
+    }
+
+    /// Returns the probe path, and opens it first if necessary.
+    async fn open(&self) -> Result<ProbePath, String> {
+        let _turn = self.opening.lock().await;
+        {
+            let mut path = self.path.lock();
+            // Another program may have deleted the TUN device.
+            path.open.take_if(|it| !it.is_open());
+            if let Some(open) = &path.open {
+                return Ok(open.clone());
+            }
             if let Some((at, why)) = &path.failed
                 && at.elapsed() < REOPEN_AFTER
             {
                 return Err(why.clone());
             }
-            match block_in_place(&*self.open_path) {
-                Ok(opened) => (path.open, path.opened) = (Some(opened), Some(Instant::now())),
-                Err(error) => {
-                    path.failed = Some((Instant::now(), error.to_string()));
-                    return Err(error.to_string());
-                }
+        }
+        let opened = block_in_place(&*self.open_path).map_err(|error| error.to_string());
+        let (mut path, now) = (self.path.lock(), Instant::now());
+        match &opened {
+            Ok(open) => (path.open, path.opened) = (Some(open.clone()), Some(now)),
+            Err(why) => path.failed = Some((now, why.clone())),
+        }
+        opened
+    }
+
+    /// Closes the probe path if one of its interfaces has changed.
+    fn close_if_stale(&self) {
+        let open = {
+            let mut path = self.path.lock();
+            if path.examined.is_some_and(|at| at.elapsed() < EXAMINE_AFTER) {
+                return;
+            }
+            path.examined = Some(Instant::now());
+            path.open.clone().map(|open| (open, path.opened))
+        };
+        if let Some((open, opened)) = open
+            && block_in_place(|| open.is_stale())
+        {
+            let mut path = self.path.lock();
+            if path.opened == opened {
+                path.open = None;
             }
         }
-        let opened = path.open.as_ref();
-        let at = opened.and_then(|path| path.through(spec.address, vip, spec.method));
-        at.ok_or_else(|| "there are too many checks at once".to_owned())
     }
 
     /// Returns the error, if any, that forces this ATM to check servers at their own addresses
