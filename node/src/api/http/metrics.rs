@@ -9,23 +9,15 @@ use std::time::{Duration, SystemTime};
 
 use dataplane_core::Verdict;
 use openraft::async_runtime::WatchReceiver;
-use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 use proto::admin::v1;
 
 use super::Web;
+use super::scrape::{Labels, Scrape};
 use crate::api::{Api, counters};
 use crate::host::workers;
 
 /// One line per metric, with its name and help text.
 const HELP: &str = include_str!("metrics.txt");
-
-type Labels<'a> = &'a [(&'static str, &'a str)];
-
-/// A metric's label names, and a value for each combination of label values.
-type Family = (Vec<&'static str>, Vec<(Vec<String>, f64)>);
-
-#[derive(Default)]
-struct Scrape(BTreeMap<&'static str, Family>);
 
 impl Web {
     pub(super) async fn metrics(&self) -> Result<String, String> {
@@ -79,7 +71,7 @@ impl Web {
         };
         scrape.add("atm_ready", &[], self.is_ready(&assessment));
         scrape.assessment(&assessment);
-        scrape.encode().map_err(|error| error.to_string())
+        scrape.encode(HELP).map_err(|error| error.to_string())
     }
 }
 
@@ -352,47 +344,6 @@ impl Scrape {
                 );
             }
         }
-    }
-
-    fn add(&mut self, name: &'static str, labels: Labels<'_>, value: impl Into<u64>) {
-        self.push(name, labels, value.into() as f64);
-    }
-
-    fn add_time(&mut self, name: &'static str, labels: Labels<'_>, time: Duration) {
-        self.push(name, labels, time.as_secs_f64());
-    }
-
-    fn push(&mut self, name: &'static str, labels: Labels<'_>, value: f64) {
-        let (names, values) = labels
-            .iter()
-            .map(|(name, value)| (*name, (*value).to_owned()))
-            .unzip();
-        let (_, series) = self.0.entry(name).or_insert((names, Vec::new()));
-        series.push((values, value));
-    }
-
-    fn encode(self) -> prometheus::Result<String> {
-        let registry = Registry::new();
-        for (name, (labels, series)) in self.0 {
-            let help = HELP
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            let opts = Opts::new(name, help.unwrap_or_default());
-            if name.ends_with("_total") {
-                let family = CounterVec::new(opts, &labels)?;
-                for (labels, value) in series {
-                    family.get_metric_with_label_values(&labels)?.inc_by(value);
-                }
-                registry.register(Box::new(family))?;
-            } else {
-                let family = GaugeVec::new(opts, &labels)?;
-                for (labels, value) in series {
-                    family.get_metric_with_label_values(&labels)?.set(value);
-                }
-                registry.register(Box::new(family))?;
-            }
-        }
-        TextEncoder::new().encode_to_string(&registry.gather())
     }
 }
 

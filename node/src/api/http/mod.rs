@@ -8,6 +8,7 @@ mod console;
 mod failure;
 mod gateway;
 mod metrics;
+mod scrape;
 mod server;
 
 use std::io;
