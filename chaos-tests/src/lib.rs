@@ -15,6 +15,7 @@ pub mod observer;
 pub mod run;
 pub mod scale;
 pub mod services;
+pub mod sizes;
 pub mod svg;
 pub mod switch;
 pub mod trial;

@@ -105,7 +105,7 @@ fn packets_sent(process: &Path) -> f64 {
 }
 
 /// Returns the number in the line `name:` of a file in /proc, or 0 if there is none.
-fn field(file: &Path, name: &str) -> f64 {
+pub(super) fn field(file: &Path, name: &str) -> f64 {
     let text = fs::read_to_string(file).unwrap_or_default();
     let mut values = text
         .lines()

@@ -12,6 +12,7 @@ mod load;
 mod page;
 mod scale;
 mod scaling;
+mod size;
 pub(crate) mod sockets;
 
 use std::collections::BTreeMap;
@@ -96,6 +97,8 @@ enum Part {
     Million,
     /// Changes of a part with 20, 200 and 2,000 VIPs on 100 nodes
     Room,
+    /// Memory and time at ten times the usual size
+    Size,
 }
 
 impl Part {
@@ -122,6 +125,7 @@ impl Part {
             Self::Scaling => scaling::measure(samples),
             Self::Million => conntrack::measure_million(samples),
             Self::Room => scale::measure(samples),
+            Self::Size => size::measure(samples),
         }
     }
 

@@ -14,6 +14,7 @@ use super::connections::{
 };
 use super::idle::{PAIR_CPU, PAIR_MEMORY};
 use super::ipvs::SYN_RATE;
+use super::size::{LIST_MEMORY, MEMORY, MOVE_TIME, SCRAPE_TIME};
 use super::{IS_DEBUG, Part, UPLOAD};
 use crate::report::{SUMMARY_COLUMNS, Samples, Summary, machine, tables};
 use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
@@ -21,7 +22,17 @@ use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
 const LINE_MAX: usize = 100;
 
 /// The figures that the page shows as tables. The data file has all figures.
-const SHOWN: [&str; 5] = [RATE, REUSED_RATE, RECORDED_RATE, PAIR_CPU, PAIR_MEMORY];
+const SHOWN: [&str; 9] = [
+    RATE,
+    REUSED_RATE,
+    RECORDED_RATE,
+    PAIR_CPU,
+    PAIR_MEMORY,
+    MEMORY,
+    SCRAPE_TIME,
+    MOVE_TIME,
+    LIST_MEMORY,
+];
 
 /// The results of each part.
 #[derive(Default)]

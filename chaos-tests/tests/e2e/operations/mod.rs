@@ -15,6 +15,7 @@ mod hashing;
 mod json_api;
 mod large_cluster;
 mod lost_directory;
+mod memory;
 mod migration;
 mod monitoring;
 mod owners;
