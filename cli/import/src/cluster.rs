@@ -98,7 +98,7 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
         }
     }
     let (atms, notify) = (
-        write_atms(&routers, &tracks, &addresses, is_split),
+        write_atms(&routers, &tracks, &addresses),
         routers::merge(&notify),
     );
     let checks = routers::merge(&checks);
@@ -226,20 +226,14 @@ fn write_atms(
     routers: &[Router<'_>],
     tracks: &Tracks<'_, '_>,
     addresses: &Addresses<'_>,
-    is_split: bool,
 ) -> String {
     let assumption = match tracks.assumes_failover {
         true => format!(" Better, import the files of all routers. {ASSUMPTION}"),
         false => String::new(),
     };
-    let third = match is_split {
-        true => " Of three routers, two must run.",
-        false => " For three routers, add `TieBreaker gateway`, or else two of them must run.",
-    };
-    let third = if routers::atm_names(routers).len() > 2 {
-        ""
-    } else {
-        third
+    let third = match routers::atm_names(routers).len() > 2 {
+        true => "",
+        false => " Of three routers, two must run.",
     };
     let (mut lines, count) = routers::write_atms(routers, &(third.to_owned() + &assumption));
     if are_apart(&own_addresses(routers), addresses) {
@@ -252,16 +246,10 @@ fn write_atms(
         lines += &todo_comment(&format!(
             "The routers seem to be in different subnets, where no ATM can serve alone. {remedy}"
         ));
-    } else if count > 2 && is_split {
-        lines += &todo_comment(
-            "Changed: a majority of the routers must now run, because the addresses can have \
-             different owners. In keepalived, the last router served them all.",
-        );
+    } else if count > 2 {
+        lines += "  # Unlike with keepalived, a majority must run, except in planned stops.\n";
     } else if let Some(gateway) = addresses.default_gateway() {
         lines += &format!("  TieBreaker {gateway}  # a backup lacks the default route\n");
-    } else if count > 2 {
-        lines +=
-            "  TieBreaker gateway  # serves without a majority, at the risk of a split brain\n";
     }
     lines
 }

@@ -18,7 +18,7 @@ fn an_address_follows_a_local_proxy() {
     let result = keepalived("proxy", &[&format!("{check}\n{front}")]);
     assert_eq!(
         code(&result),
-        "AtmPool front|AddAtm 10.2.0.1|AddAtm 10.2.0.2|AddAtm 10.2.0.3|TieBreaker gateway|\
+        "AtmPool front|AddAtm 10.2.0.1|AddAtm 10.2.0.2|AddAtm 10.2.0.3|\
          Preempt|HeartBeatDelay 1s|MaxLostHeartbeats 3|\
          Track process haproxy interval=2s on-fail=drop|EndAtmPool|\
          VirtualHost 10.2.0.80/24|EndVirtualHost"
@@ -92,13 +92,9 @@ fn three_routers_are_told_when_two_must_run() {
         "vrrp_script s {{ script /opt/ready }}\n{}{second}",
         instance("a", &[peers, VIP])
     );
-    expect(
-        &keepalived("three", &[&text]),
-        2,
-        &["a majority of the routers must now run"],
-    );
+    expect(&keepalived("three", &[&text]), 1, &["a majority must run"]);
     let result = keepalived("unknown", &[&instance("a", &[VIP])]);
-    expect(&result, 1, &["`TieBreaker"]);
+    expect(&result, 1, &["two must run"]);
 }
 
 #[test]
