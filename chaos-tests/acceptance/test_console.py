@@ -398,6 +398,15 @@ class Console(unittest.TestCase):
         page.click("#versions", "Load")
         page.expect(".diff .good", "smtp/2")
 
+    def test_configuration_lists_its_effects(self) -> None:
+        page = self.sign_in("admin", "Configuration")
+        self.edit("10.1.0.12", "10.1.0.77")
+        self.edit("tcp:25", "tcp:25,587")
+        page.expect("#findings .warn", r"\(tcp:25\) at 10.1.0.100 becomes smtp \(tcp:25,587\)")
+        page.expect("#findings .warn",
+                    r"serv2 \(10.1.0.12 tunnel\) is removed \(open connections: [1-9]\d*\)")
+        page.expect("#findings .plain", r"serv2 \(10.1.0.77 tunnel\) is added$")
+
     def test_configuration_reverts_by_itself_or_at_once(self):
         page = self.sign_in("admin", "Configuration")
         for seconds, at_once in [("10", False), ("600", True)]:

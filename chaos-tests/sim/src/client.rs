@@ -56,6 +56,7 @@ impl Client {
         let request = v1::ApplyConfigRequest {
             source,
             expected_version: expected.unwrap_or(0),
+            is_file: true,
             ..Default::default()
         };
         Ok(within(self.deadline, self.admin.apply_config(request))

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use model::config::noted_addresses;
 use proto::admin::v1;
 use serde::Serialize;
 use serde_json::json;
@@ -93,6 +94,7 @@ fn request(options: &VersionOptions, version: u64, action: &str) -> v1::ApplyCon
         expected_version: version,
         from_version: version,
         force: false,
+        is_file: false,
         comment: if comment.is_empty() {
             action.to_owned()
         } else {
@@ -129,8 +131,10 @@ async fn rollback(
     let pending = super::status::fetch(global).await?.pending_confirmation;
     // A plain rollback undoes only the last version, and --expect-version names the current one.
     let has_seen_all = number.is_none() || expected.is_some();
-    let previous = current.versions.iter().filter(|it| **it < current.version);
-    let number = (number.or(pending.map(|it| it.reverts_to))).or(previous.max().copied());
+    let number = match number.or(pending.map(|it| it.reverts_to)) {
+        None => find_previous(global, &current).await?,
+        named => named,
+    };
     let Some(number) = number else {
         let why = format!(
             "version {} is the oldest available version",
@@ -164,6 +168,22 @@ async fn rollback(
         show_change(&current, &file);
     }
     report(global, &file, &request, outcome).await
+}
+
+/// Returns the latest version that differs from `current`, or else the oldest before it.
+async fn find_previous(
+    global: &Global,
+    current: &v1::GetConfigResponse,
+) -> Result<Option<u64>, CliError> {
+    let (mut previous, numbers) = (None, current.versions.iter().rev());
+    for number in numbers.filter(|it| **it < current.version) {
+        previous = Some(*number);
+        let earlier = fetch(global, *number, false).await?;
+        if earlier.source != current.source || earlier.hosts != current.hosts {
+            break;
+        }
+    }
+    Ok(previous)
 }
 
 /// Shows on stderr how `file` differs from the version `before`.
@@ -361,28 +381,14 @@ async fn show(
                 let owned = super::parts::describe(part);
                 output::log(format_args!("{}", printable(&owned)));
             }
-            let mut text = shown.source.clone();
-            if resolved {
-                text.push_str(&addresses(&shown));
-            }
-            output::print(&text)
+            let hosts = shown.hosts.iter();
+            let hosts = hosts.map(|it| (printable(&it.name), printable(&it.address)));
+            output::print(&match resolved {
+                true => noted_addresses::append(&shown.source, shown.version, hosts),
+                false => shown.source.clone(),
+            })
         }
     }
-}
-
-/// Formats the resolved addresses as comments, so that the output remains a valid configuration.
-fn addresses(shown: &v1::GetConfigResponse) -> String {
-    let line_end = if shown.source.is_empty() || shown.source.ends_with('\n') {
-        ""
-    } else {
-        "\n"
-    };
-    let mut text = format!("{line_end}# addresses in version {}:\n", shown.version);
-    for host in &shown.hosts {
-        let (name, address) = (printable(&host.name), printable(&host.address));
-        text.push_str(&format!("#   {name} {address}\n"));
-    }
-    text
 }
 
 fn list(versions: &[u64]) -> String {

@@ -65,10 +65,7 @@ async fn try_apply(
     {
         request.source = document.keep_atm_names(&before, false);
     }
-    let origin = match request.from_version {
-        0 => Origin::File,
-        _ => Origin::Edit,
-    };
+    let origin = stale_file::find_origin(&request);
     let by = origin.sign(&author(node, &request.comment)?);
     if !matches!(request.confirm_within_ms, 0 | 1000..=86_400_000) {
         return Err(errors::invalid_field(
@@ -87,9 +84,8 @@ async fn try_apply(
     let (file, mut warnings) = new_version::prepare(node, source, request.from_version).await?;
     // The comparison takes too long for the lock of the state.
     let state = node.state_machine.state().0;
-    if !is_in_force {
-        stale_file::check(&state, &request, &file.source)?;
-    }
+    stale_file::check(&state, &request, (&file.source, &file.hosts))?;
+    let is_after_edit = state.origin(checked_at) == Some(Origin::Edit);
     drop(state);
     check_ipv4(node, &file)?;
     node.read(|state| check_level(state, &file.config))?;
@@ -152,12 +148,16 @@ async fn try_apply(
     if !members.is_empty() && may_probe {
         warnings.extend(risks(node, &before, &after).await);
     }
-    if is_same
+    let unchanged = is_same
         // Do not skip an identical version while it is unconfirmed. Applying it again either
         // confirms it or extends its deadline.
         && node.read(|state| state.confirmed_commit().is_none())
-        && expected.is_none_or(|expected| expected == current)
-    {
+        && expected.is_none_or(|expected| expected == current);
+    // A file that has caught up with the edits is the base of the next, which only a version can
+    // record.
+    let moves_base =
+        origin == Origin::File && is_after_edit && !request.dry_run && require_group(node).is_ok();
+    if unchanged && !moves_base {
         return Ok(v1::ApplyConfigResponse {
             version: current.0,
             warnings,
@@ -166,6 +166,9 @@ async fn try_apply(
         });
     }
     let effects = effects::list(api, &file, request.dry_run).await;
+    if !request.force {
+        effects::refuse_ended_admin_states(&effects)?;
+    }
     if request.dry_run {
         if let Some(expected) = expected.filter(|expected| *expected != current) {
             return Err(refused(Refusal::OtherVersion { expected, current }));
@@ -179,6 +182,9 @@ async fn try_apply(
     }
     // The file was compared with one version, and may undo a change in the next.
     let expected = expected.or((!request.force).then_some(checked_at));
+    if unchanged {
+        request.confirm_within_ms = 0;
+    }
     let version = file
         .proposal(expected, &by, node.unix_ms())
         .awaiting_confirmation(request.confirm_within_ms);
@@ -190,9 +196,9 @@ async fn try_apply(
     dataplane.firewall().flush().await;
     Ok(v1::ApplyConfigResponse {
         version: number.0,
-        index,
+        index: if unchanged { 0 } else { index },
         warnings,
-        unchanged: false,
+        unchanged,
         members,
         effects,
     })

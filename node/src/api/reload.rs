@@ -257,7 +257,7 @@ impl Reloader {
             // The leader would take the last file for the base, and protect edits that this file
             // has had.
             if state.origin(number) == Some(Origin::Edit) {
-                request.expected_version = number.0;
+                (request.expected_version, request.is_file) = (number.0, true);
             }
         }
         Ok(Some(file))
@@ -300,6 +300,7 @@ impl Reloader {
         let request = v1::ApplyConfigRequest {
             source: file.source.to_string(),
             expected_version: expected.0,
+            is_file: true,
             comment: format!("{cause} on {}", self.local.name),
             ..Default::default()
         };
@@ -456,7 +457,8 @@ fn parse(name: &str, bytes: &[u8]) -> Result<ValidFile, FileError> {
 }
 
 /// Returns true if a majority of the ATMs respond, and all that respond have this same file waiting
-/// to be applied.
+/// to be applied. Stopped ATMs count although they have no vote, because the last ATM's file alone
+/// does not show that an edit is finished.
 async fn is_on_all_atms(node: &Node, file: ConfigDigest) -> bool {
     let responses = node.query_peers().await;
     let mut hellos = responses.iter().filter_map(|(_, it)| it.as_ref().ok());

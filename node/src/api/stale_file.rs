@@ -1,9 +1,10 @@
 //! The rule for reload, apply and rollback: a text must keep every change made since its base.
 //!
-//! Texts are compared by their lines, without comments, layout or order. Nothing is validated, so
-//! even the largest file takes only milliseconds.
+//! Texts are compared by their lines, without comments, layout or order, and by the addresses of
+//! their host names. Nothing is validated, so even the largest file takes only milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use model::ids::ConfigNumber;
 use model::state::State;
@@ -20,24 +21,37 @@ type Head<'a> = (String, &'a str);
 /// The further words of the lines, by the head of their block and their own head.
 type Lines<'a> = BTreeMap<(Head<'a>, Head<'a>), BTreeSet<&'a str>>;
 
-/// Fails if `source` would undo a change that the author of `request` has not seen.
+/// Returns how the version is made that `request` asks for. A text that names a version is an edit.
+pub(super) const fn find_origin(request: &v1::ApplyConfigRequest) -> Origin {
+    match request.from_version == 0 && (request.expected_version == 0 || request.is_file) {
+        true => Origin::File,
+        false => Origin::Edit,
+    }
+}
+
+/// Fails if `source` with the addresses `hosts` would undo a change that the author of `request`
+/// has not seen.
 pub(super) fn check(
     state: &State,
     request: &v1::ApplyConfigRequest,
-    source: &str,
+    (source, hosts): (&str, &BTreeMap<String, IpAddr>),
 ) -> Result<(), Status> {
     let current = state.config_number();
-    let base = match request.from_version {
+    let base = match (find_origin(request), request.from_version) {
         _ if request.force => current,
         // The caller gets the error about the version, after which it may try again.
         _ if ![0, current.0].contains(&request.expected_version) => current,
-        // A caller that names the current version has seen it.
-        0 if request.expected_version != 0 => current,
-        0 => state.last_file(),
+        (Origin::File, _) => state.last_file(),
+        (Origin::Edit, 0) => current,
         // Going back to a version is meant to undo the one after it.
-        from => state.last_file().max(ConfigNumber(from.saturating_add(1))),
+        (Origin::Edit, from) => ConfigNumber(from.saturating_add(1)),
     };
     if base >= current {
+        return Ok(());
+    }
+    refuse(state, &find_lost_addresses(state, base, hosts))?;
+    // The caller has compared the lines, but cannot know what the names resolve to here.
+    if request.is_file && request.expected_version != 0 {
         return Ok(());
     }
     // If the base is no longer kept, any line may be a later change.
@@ -55,22 +69,46 @@ pub(super) fn refuse_losses(
     (since, base): (ConfigNumber, &str),
     source: &str,
 ) -> Result<(), Status> {
-    let Some((number, current)) = state.versions().last_key_value() else {
+    let Some(current) = state.versions().values().next_back() else {
         return Ok(());
     };
     let later = state.versions().range(since..).filter(|it| *it.0 != since);
     let later = later.map(|(_, it)| it.source.as_str());
-    let lost = find_losses(base, later, &current.source, source);
-    if lost.is_empty() {
+    refuse(state, &find_losses(base, later, &current.source, source))
+}
+
+/// Fails if any change is `lost`.
+fn refuse(state: &State, lost: &[String]) -> Result<(), Status> {
+    let current = state.versions().last_key_value();
+    let Some((number, current)) = current.filter(|_| !lost.is_empty()) else {
         return Ok(());
-    }
+    };
     Err(Status::failed_precondition(format!(
         "the file is not based on the version in force ({number}, by {}), and would undo later \
-         changes of {}: copy them from `atmctl config show`, or use `atmctl config apply --force` \
-         or `rollback --force` if you mean that",
+         changes of {}: copy them from `atmctl config show` and apply that first, or use `atmctl \
+         config apply --force` or `rollback --force` if you mean that",
         Origin::split(&current.by).0,
-        conf::some_of(&lost, NAMED_MAX),
+        conf::some_of(lost, NAMED_MAX),
     )))
+}
+
+/// Names the addresses that have changed since the version `base`, and that `new` lacks.
+fn find_lost_addresses(
+    state: &State,
+    base: ConfigNumber,
+    new: &BTreeMap<String, IpAddr>,
+) -> Vec<String> {
+    let versions = state.versions();
+    let Some((base, current)) = versions.get(&base).zip(versions.values().next_back()) else {
+        return Vec::new();
+    };
+    let lost = current.hosts.iter().filter(|&(name, address)| {
+        let differs =
+            |hosts: &BTreeMap<String, IpAddr>| hosts.get(name).is_some_and(|it| it != address);
+        differs(&base.hosts) && differs(new)
+    });
+    let names = lost.map(|(name, address)| format!("the address of {name} ({address})"));
+    names.collect()
 }
 
 /// Names the lines in which `new` lacks a change from `base` to `current`. `later` has the texts
@@ -218,6 +256,7 @@ mod tests {
             (3, 3, 4, false, true),
             (2, 2, 4, false, false),
             (2, 2, 4, true, true),
+            (1, 1, 4, false, false),
             (1, 4, 4, false, true),
             (1, 2, 2, false, true),
         ] {
@@ -227,10 +266,35 @@ mod tests {
                 force,
                 ..Default::default()
             };
-            let verdict = check(&state, &request, &text(atms));
+            let verdict = check(&state, &request, (&text(atms), &[].into()));
             assert_eq!(verdict.is_ok(), is_accepted, "{atms} {request:?}");
         }
-        let refusal = check(&state, &Default::default(), &text(3)).unwrap_err();
+        let refusal = check(&state, &Default::default(), (&text(3), &[].into())).unwrap_err();
         assert!(refusal.message().contains("`AddAtm 10.0.0.4`"), "{refusal}");
+    }
+
+    #[test]
+    fn a_file_must_keep_an_address_that_a_rollback_has_restored() {
+        let text = "AtmPool\nAddAtm a.test\nEndAtmPool\n";
+        let hosts = |last| BTreeMap::from([("a.test".to_owned(), IpAddr::from([10, 0, 0, last]))]);
+        let mut state = State::default();
+        for (last, origin) in [(12, Origin::File), (77, Origin::File), (12, Origin::Edit)] {
+            let control = Control::apply_text(text, hosts(last), None, &origin.sign("a"));
+            state.apply(Command::Control(control.unwrap()));
+        }
+        for (case, last, expected_version, is_file, is_accepted) in [
+            ("a pipeline", 77, 0, false, false),
+            ("DNS is corrected", 12, 0, false, true),
+            ("a reload", 77, 3, true, false),
+            ("--expect-version", 77, 3, false, true),
+        ] {
+            let request = v1::ApplyConfigRequest {
+                expected_version,
+                is_file,
+                ..Default::default()
+            };
+            let verdict = check(&state, &request, (text, &hosts(last)));
+            assert_eq!(verdict.is_ok(), is_accepted, "{case}");
+        }
     }
 }

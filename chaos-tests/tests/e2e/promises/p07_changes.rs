@@ -39,6 +39,51 @@ fn only_force_lets_a_file_or_a_rollback_undo_an_edit() {
 }
 
 #[test]
+fn a_file_that_has_caught_up_is_the_base_and_a_text_that_names_a_version_is_not() {
+    let cluster = start!(Spec::new(1, 3).patient());
+    let expect = |script: &str, text: &str| {
+        let output = cluster.run_script("atm1", &format!("{script} 2>&1"));
+        assert!(output.contains(text), "{script}: {output}");
+    };
+    let (apply, refused) = ("atmctl config apply git.conf", "would undo later changes");
+    let add = "atmctl server add new 10.1.0.201 --like serv1";
+    expect(
+        &format!("atmctl config show > old.conf; {add}"),
+        "version 2",
+    );
+    expect("atmctl config apply old.conf", refused);
+    let catch_up = format!("atmctl config show > git.conf; {apply}");
+    expect(&format!("{catch_up} --dry-run"), "unchanged: version 2");
+    expect(&catch_up, "unchanged: version 3");
+    expect(apply, "unchanged: version 3");
+    expect("atmctl config rollback --dry-run", "server new (10.1.0.201");
+    expect("atmctl config apply old.conf", "version 4 committed");
+
+    expect(
+        &format!("{apply} --expect-version 4"),
+        "version 5 committed",
+    );
+    expect("atmctl config apply old.conf", refused);
+    expect("atmctl server remove serv3", "version 6 committed");
+    expect(&catch_up, "unchanged: version 7");
+    expect("atmctl config rollback 4", refused);
+}
+
+#[test]
+fn a_rename_ends_a_drain_only_by_force() {
+    let cluster = start!(Spec::new(1, 3).patient());
+    cluster.admin("server drain serv1 --service lines --force");
+    let text = patient_configuration(1, 3).unwrap();
+    let renamed = text.replace(" lines", " talk");
+    let refused = cluster.apply("atm1", &renamed, &[]);
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains("serv1 is drained"), "{refused:?}");
+    let forced = cluster.apply("atm1", &renamed, &["--force"]);
+    assert!(forced.stderr.contains("serv1 is drained"), "{forced:?}");
+    assert_success(forced);
+}
+
+#[test]
 fn a_dry_run_and_a_diff_count_the_connections_of_what_goes() {
     let cluster = start!(Spec::new(1, 3).patient());
     let run = |script: &str| cluster.run_script("atm1", &format!("{script} 2>&1"));
@@ -76,6 +121,10 @@ fn only_a_file_follows_dns_and_a_retired_name_keeps_its_address() {
     expect("atmctl config apply named.conf", moves);
     expect("atmctl config diff", moves);
     expect("atmctl config rollback", "now resolves to 10.1.0.77");
+    expect(
+        "atmctl config apply named.conf",
+        "the address of app.invalid",
+    );
     expect(resolved, "app.invalid 10.1.0.12");
 
     publish("");

@@ -152,9 +152,10 @@ fn a_rejected_configuration_changes_nothing() {
         .json()
         .unwrap();
     assert_eq!(applied.version, Some(status.config_version + 1));
-    let again: Applied = cluster.apply(&backup, &commented, &[]).json().unwrap();
-    assert!(
-        again.unchanged && again.version == applied.version && again.index.is_none(),
-        "{again:?}"
-    );
+    // The first of these records that a file has caught up with the edit.
+    for _ in 0..2 {
+        let again: Applied = cluster.apply(&backup, &commented, &[]).json().unwrap();
+        assert!(again.unchanged && again.index.is_none(), "{again:?}");
+        assert_eq!(again.version, Some(status.config_version + 2));
+    }
 }

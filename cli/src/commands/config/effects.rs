@@ -23,7 +23,9 @@ pub(super) fn between(old: &v1::GetConfigResponse, new: &v1::GetConfigResponse) 
         return Vec::new();
     };
     let [old, new] = [&old, &new].map(|(config, hosts)| Resolved { config, hosts });
-    let all = effects(old, new).into_iter().map(|it| v1::Effect {
+    // The cluster does not keep the admin states that earlier versions had.
+    let all = effects(old, new, &|_, _| (false, None));
+    let all = all.into_iter().map(|it| v1::Effect {
         kind: it.kind.to_owned(),
         text: it.text,
         connections: None,

@@ -1,9 +1,11 @@
 //! Reports the effects of a new configuration, with the open connections that each concerns.
 
-use model::config::effects::{Effect, Scope, effects};
+use model::config::effects::{ADMIN_STATE_ENDED, Effect, Scope, effects};
+use model::health::Mode;
 use model::server::Resolved;
 use model::state::State;
 use proto::admin::v1;
+use tonic::Status;
 
 use crate::api::Api;
 use crate::api::convert::Loads;
@@ -19,7 +21,10 @@ pub(super) async fn list(api: &Api, file: &ClusterFile, counts: bool) -> Vec<v1:
         config: &current.file,
         hosts: &current.hosts,
     };
-    let all = effects(before, file.resolved());
+    let all = effects(before, file.resolved(), &|server, service| {
+        let (mode, weight) = state.health().admin_state(server, service);
+        (mode != Mode::Enabled, weight)
+    });
     let mut loads = None;
     if counts && all.iter().any(|it| it.scope.is_some()) {
         let usage = api.forwarders.usage().await;
@@ -32,6 +37,18 @@ pub(super) async fn list(api: &Api, file: &ClusterFile, counts: bool) -> Vec<v1:
         connections: (scope.zip(loads.as_ref())).map(|(it, loads)| count(&state, loads, &it)),
     };
     all.into_iter().map(describe).collect()
+}
+
+/// Fails if a rename would undo a drain, which is a later change like any in the text.
+pub(super) fn refuse_ended_admin_states(effects: &[v1::Effect]) -> Result<(), Status> {
+    let ended = effects.iter().find(|it| it.kind == ADMIN_STATE_ENDED);
+    ended.map_or(Ok(()), |it| {
+        Err(Status::failed_precondition(format!(
+            "{}; write the weight into the file (0 for a drain), or use `atmctl config apply \
+             --force` if you mean that",
+            it.text
+        )))
+    })
 }
 
 fn count(state: &State, loads: &Loads, scope: &Scope) -> u64 {
