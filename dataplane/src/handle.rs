@@ -552,7 +552,7 @@ impl Handle {
     }
 
     /// Waits until every frame of the current epoch has been sent or discarded. The engine then
-    /// stays fenced until a newer epoch is granted. The caller must revoke the lease first.
+    /// stays fenced until a newer epoch is granted. Only a revoked lease also fences the kernel.
     ///
     /// Returns the account of the unrecorded connections of this epoch (ADR-0032). The engine makes
     /// it after sending its last frame, so no connection can have been opened since.

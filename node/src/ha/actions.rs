@@ -31,6 +31,9 @@ const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest time for which a switchover waits until the engine has stopped forwarding.
 const STOP_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
+/// The wait for the engine's last batch. A hung engine delays a switchover by this much.
+const QUIESCE_TIMEOUT: Duration = Duration::from_millis(100);
+
 type Failure = Box<dyn Error + Send + Sync>;
 
 impl Driver {
@@ -74,6 +77,7 @@ impl Driver {
             }
             Action::Barrier => self.dataplane.barrier().await?,
             Action::Flush => timeout(stop_timeout, engine.barrier()).await??,
+            Action::Quiesce => drop(timeout(QUIESCE_TIMEOUT, engine.relinquish()).await??),
             Action::Relinquish => {
                 let recorded = timeout(stop_timeout, engine.relinquish()).await??;
                 return Ok(Outcome::Recorded(recorded));

@@ -34,6 +34,8 @@ enum Awaited {
     /// A commit or merge that must complete before the given command is proposed.
     Precondition(Control),
     Barrier,
+    /// The engine's last batch before the lease is revoked.
+    Quiet,
     Stop,
     TestCommit,
     /// The merge between a switchover's test commit and its next step.
@@ -155,16 +157,11 @@ impl Leadership {
             }
             Next::StopForwarding => {
                 cx.report(Report::Releasing);
-                cx.leases.end_leader_lease(now);
-                // With a node lease, the engine keeps forwarding.
-                let goes_on =
-                    cx.leases.refresh(now).is_some() || cx.leases.forwarding.has_node_leases();
-                let action = if goes_on {
-                    Action::Flush
-                } else {
-                    Action::Relinquish
-                };
-                self.run(cx, action, Awaited::Stop);
+                let forwarding = &cx.leases.forwarding;
+                match forwarding.has_node_leases() || forwarding.is_leaving() {
+                    true => self.stop_forwarding(cx),
+                    false => self.run(cx, Action::Quiesce, Awaited::Quiet),
+                }
             }
 
             Next::TestCommit => self.run(cx, Action::TestCommit, Awaited::TestCommit),
@@ -174,6 +171,18 @@ impl Leadership {
             Next::Respond(outcome) => self.successors.finish(cx, outcome),
         }
         true
+    }
+
+    fn stop_forwarding(&mut self, cx: &mut Context<'_>) {
+        cx.leases.end_leader_lease(cx.now);
+        // With a node lease, the engine keeps forwarding.
+        let goes_on = cx.leases.refresh(cx.now).is_some() || cx.leases.forwarding.has_node_leases();
+        let action = if goes_on {
+            Action::Flush
+        } else {
+            Action::Relinquish
+        };
+        self.run(cx, action, Awaited::Stop);
     }
 
     pub(super) fn complete(&mut self, cx: &mut Context<'_>, result: Result<Outcome, String>) {
@@ -190,6 +199,7 @@ impl Leadership {
                 }))
             }
             Awaited::Barrier => ActionResult::BarrierPassed(is_ok),
+            Awaited::Quiet => return self.stop_forwarding(cx),
             Awaited::Stop => {
                 // After an error, the engine has ended or is fenced, and any service may have
                 // unsynced connections.

@@ -195,6 +195,9 @@ pub enum Action {
     /// Wait until the engine has seen the current lease. May fail only after a lease wait, or if
     /// the engine has ended.
     Flush,
+    /// Let the engine stop while the lease is valid, because a revocation discards the frames that
+    /// it is about to send. Nothing relies on the result.
+    Quiesce,
     /// Wait until the engine has stopped forwarding. Returns [`Outcome::Recorded`]. May fail as
     /// `Flush` does.
     Relinquish,

@@ -209,7 +209,7 @@ impl World {
                 let then = and_then(then, move |it, then| it.commit(me, Payload::Blank, then));
                 self.perform(me, Action::AwaitCommit, then);
             }
-            Action::Barrier | Action::Flush | Action::Relinquish => {
+            Action::Barrier | Action::Flush | Action::Quiesce | Action::Relinquish => {
                 let (sent, never) = (process.last_table(), TrueTime::MAX);
                 self.wait(me, never, then, move |it, _| it.table.number >= sent);
             }
