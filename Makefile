@@ -114,7 +114,7 @@ check-kubernetes: ## format, clippy, the unit tests and the build of atm-kuberne
 ACCEPTANCE = import clients connections notify console monitoring package setup ansible \
 	container upgrade systems networks firewalls
 EXTRA = scripts bench capture instructions offload-off pnet
-PARTS = test $(EXTRA:%=test-extra:%) bugs test-slow matrix steady test-guest \
+PARTS = test $(EXTRA:%=test-extra:%) bugs test-slow matrix planned steady test-guest \
   $(ACCEPTANCE:%=acceptance:%) test-kubernetes
 # A variable such as ONLY would let a fraction of a part count as the whole.
 REFUSED = $(sort $(if $(ONLY),ONLY) $(foreach name,$(filter-out PARTS CARGO_%,$(.VARIABLES)), \
@@ -198,7 +198,7 @@ GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::resta
   addresses_routes_and_rules_move_with_the_lease the_kernel_of_a_server_decapsulates \
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well \
   the_fast_path_carries_most_packets connections_are_judged flushes_on_tunnel_servers \
-  server_role::flushed:: the_tunnel_reaches_only
+  server_role::flushed:: server_role::restarts:: the_tunnel_reaches_only
 test-guest: build ## the tests that depend on the kernel, under Debian's own in qemu
 	@$(INSTALL) lab mail guest nfs-kernel-server
 	e2e=$$(cargo test $(CRATES) --test e2e --no-run --message-format json | \
@@ -250,6 +250,17 @@ chaos: build ## ten minutes of random faults; takes TIME, SEED, and CONF for you
 matrix: build ## each fault in each shape, beside keepalived; MATRIX='--shape pair' runs less
 	@$(INSTALL) lab bird2 vrrp
 	$(CHAOS) matrix --dir $(TARGET)/matrix $(MATRIX)
+
+# An upgrade begins with this daemon. By default, it is built from the commit of the last release,
+# in a directory of its own, because cargo would mistake one tree's build for the other's.
+PREVIOUS_DIR = $(abspath $(TARGET))/previous-$(shell git log -1 --format=%h -- chaos-tests/released)
+PREVIOUS ?= $(PREVIOUS_DIR)/target/demo/atmd
+planned: build ## each planned operation on each kind of host; takes MATRIX, and PREVIOUS for an older atmd
+	@$(INSTALL) lab bird2 git
+	test -x $(PREVIOUS) || { mkdir -p $(PREVIOUS_DIR) && \
+	  git archive $(lastword $(subst -, ,$(PREVIOUS_DIR))) | tar -xC $(PREVIOUS_DIR) && cd $(PREVIOUS_DIR) && \
+	  cargo build --locked --profile demo --target-dir target $(CRATES) --bin atmd; }
+	$(CHAOS) matrix --suite planned --previous $(PREVIOUS) --dir $(TARGET)/planned $(MATRIX)
 
 steady: build ## no address may move beside busy CPUs and with 1 % loss; takes TIME
 	@$(INSTALL) lab bird2

@@ -67,7 +67,8 @@ impl History {
         self.span(id, name, ms, Some(lasting))
     }
 
-    fn span(self, id: u64, name: &str, ms: Range<u64>, lasting: Option<Lasting>) -> Self {
+    /// Adds a fault on atm1.
+    pub fn span(self, id: u64, name: &str, ms: Range<u64>, lasting: Option<Lasting>) -> Self {
         let start = FaultStart {
             id,
             fault: name.to_owned(),

@@ -1,7 +1,7 @@
 //! Checks P15 by what the clients of everyday traffic got.
 //!
 //! A fault excuses a failed request, because the probes judge the length of its outage. Nothing
-//! excuses the loss of an open connection.
+//! excuses the loss of an open connection, and planned work excuses only what it declares.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,16 @@ pub(super) fn check(history: &History) -> Vec<Verdict> {
     let is_excused = |Failure {
                           checker, time_ns, ..
                       }: &Failure| {
-        matches!(checker, Checker::NewServed | Checker::Bursts)
-            && faults.iter().any(|fault| {
-                let recovery_ns = fault
-                    .lasting
-                    .as_ref()
-                    .map_or(SETTLE_NS, |it| it.recovery_ns());
-                fault.from_ns <= time_ns.end && time_ns.start <= fault.to_ns + recovery_ns
-            })
+        matches!(
+            checker,
+            Checker::NewServed | Checker::FloatingKept | Checker::Bursts
+        ) && faults.iter().any(|fault| {
+            let lasting = fault.lasting.as_ref();
+            let recovery_ns = lasting.map_or(SETTLE_NS, |it| it.recovery_ns());
+            lasting.is_none_or(|it| !it.enforced.contains(checker))
+                && fault.from_ns <= time_ns.end
+                && time_ns.start <= fault.to_ns + recovery_ns
+        })
     };
     let mut checks: BTreeMap<Checker, (u64, Vec<&Failure>)> = BTreeMap::new();
     for event in &history.events {
@@ -49,7 +51,7 @@ pub(super) fn check(history: &History) -> Vec<Verdict> {
 mod tests {
     use super::*;
     use crate::Outcome::{Holds, Violated};
-    use crate::history::Tally;
+    use crate::history::{Lasting, Tally};
     use crate::testing::{History, MS, judged};
 
     #[test]
@@ -70,6 +72,24 @@ mod tests {
             let history = History::default().fault(1, "crash", 10_000..11_000);
             let history = history.fact(20_000 * MS, Op::Traffic(Box::new(tally)));
             assert_eq!(judged(checker, &history).0, expected, "{checker} {at_ms}");
+        }
+    }
+
+    #[test]
+    fn planned_work_excuses_no_check_that_it_enforces() {
+        for (checker, expected) in [
+            (Checker::NewServed, Violated),
+            (Checker::FloatingKept, Holds),
+        ] {
+            let mut tally = Tally::default();
+            tally.record(checker, 2000 * MS..3000 * MS, Some("lost".into()));
+            let lasting = Lasting {
+                enforced: vec![Checker::NewServed],
+                ..Lasting::default()
+            };
+            let history = History::default().span(1, "restart", 1000..9000, Some(lasting));
+            let history = history.fact(9000 * MS, Op::Traffic(Box::new(tally)));
+            assert_eq!(judged(checker, &history).0, expected, "{checker}");
         }
     }
 }

@@ -44,6 +44,8 @@ pub enum Checker {
     OpenKept,
     /// Everyday traffic: outside faults, every new connection and lookup is served (P15).
     NewServed,
+    /// Everyday traffic: outside faults, no short connection to a floating address is lost (P15).
+    FloatingKept,
     /// Everyday traffic: outside faults, every datagram of a burst arrives (P15).
     Bursts,
     /// Everyday traffic: the ATM counts as many connections as the clients have open.
@@ -75,6 +77,7 @@ impl Checker {
             Self::SurvivesCrash => "survives-crash",
             Self::OpenKept => "open-kept",
             Self::NewServed => "new-served",
+            Self::FloatingKept => "floating-kept",
             Self::Bursts => "bursts",
             Self::Counts => "counts",
             Self::Balanced => "balanced",

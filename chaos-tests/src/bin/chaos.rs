@@ -44,7 +44,7 @@ Exit codes:
 enum Command {
     /// Run real daemons in a lab, inject faults, and check the results.
     Run(run::Args),
-    /// Test each lasting fault in each cluster shape, and compare availability with keepalived.
+    /// Test each lasting fault beside keepalived, or each planned operation, in each cluster shape.
     Matrix(matrix::Args),
     /// Check that no address moves while every CPU is busy and every link loses 1 % of the frames.
     Steady(steady::Args),

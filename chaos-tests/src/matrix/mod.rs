@@ -1,10 +1,12 @@
-//! The availability matrix: a [trial] for each shape, fault and product.
+//! The availability matrix: a [trial] for each shape, fault and product, and one for each shape and
+//! planned operation.
 //!
 //! Each cell runs in its own lab. Results are saved as each trial ends, so an interrupted run can
 //! resume.
 
 mod picture;
 mod store;
+mod suite;
 mod table;
 
 use std::fmt;
@@ -17,11 +19,12 @@ use serde::{Deserialize, Serialize};
 
 pub use checkers::KnownFailures;
 pub use picture::draw;
+pub use suite::{Case, Suite};
 pub use table::{Totals, format_table, format_totals};
 
 use crate::lab::with_causes;
 use crate::run::{Interrupt, RunError};
-use crate::trial::{self, Deployment, On, Product, Report, Row, Setup, Shape, ShapeError};
+use crate::trial::{self, Deployment, On, Product, Report, Setup, Shape, ShapeError};
 use crate::worker::lock;
 use store::Store;
 
@@ -70,21 +73,21 @@ pub fn shape(name: &str) -> Option<Result<Shape, ShapeError>> {
 #[derive(Clone, Copy)]
 pub struct Job<'a> {
     pub shape: &'a Shape,
-    pub row: Row,
+    pub case: Case,
     pub product: Product,
 }
 
 impl<'a> Job<'a> {
-    /// Returns all cells of `shapes`, row by row.
-    pub fn all(shapes: &'a [Shape]) -> Vec<Self> {
+    /// Returns all cells of `suite` in `shapes`, row by row.
+    pub fn all(suite: Suite, shapes: &'a [Shape]) -> Vec<Self> {
         let mut jobs = Vec::new();
-        for row in Row::all() {
+        for case in suite.cases() {
             for shape in shapes {
                 let products = [Product::Atm, Product::Keepalived].into_iter();
-                let products = products.filter(|product| row.fits(shape, *product));
+                let products = products.filter(|product| case.fits(shape, *product));
                 jobs.extend(products.map(|product| Self {
                     shape,
-                    row,
+                    case,
                     product,
                 }));
             }
@@ -94,19 +97,19 @@ impl<'a> Job<'a> {
 
     fn is(&self, cell: &Cell) -> bool {
         (cell.shape.as_str(), cell.product) == (self.shape.name(), self.product)
-            && cell.is_in(self.row)
+            && cell.row() == (&self.case.name(), self.case.on())
     }
 
     /// Returns the directory of the cell's history and logs.
     fn dir(&self, base: &Path) -> PathBuf {
-        let name = format!("{}-{}-{}", self.row.kind.name, self.row.on, self.product);
+        let name = format!("{}-{}-{}", self.case.name(), self.case.on(), self.product);
         base.join(self.shape.name()).join(name)
     }
 }
 
 impl fmt::Display for Job<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.shape.name(), self.row, self.product)
+        write!(f, "{} {} {}", self.shape.name(), self.case, self.product)
     }
 }
 
@@ -127,8 +130,8 @@ impl Cell {
     pub fn new(job: Job<'_>, build: String, report: Report) -> Self {
         Self {
             shape: job.shape.name().to_owned(),
-            fault: job.row.kind.name.to_owned(),
-            on: job.row.on,
+            fault: job.case.name(),
+            on: job.case.on(),
             product: job.product,
             build,
             report,
@@ -144,9 +147,9 @@ impl Cell {
         }
     }
 
-    /// Returns whether the cell's fault and target host match `row`.
-    pub fn is_in(&self, row: Row) -> bool {
-        (self.fault.as_str(), self.on) == (row.kind.name, row.on)
+    /// Returns the name and the host of the cell's row.
+    pub fn row(&self) -> (&str, On) {
+        (&self.fault, self.on)
     }
 }
 
@@ -209,6 +212,8 @@ pub struct Options {
     pub known: Option<KnownFailures>,
     /// The duration of each fault. Overrides [`trial::Options::hold`].
     pub hold: Option<Duration>,
+    /// The `atmd` of the previous release, with which an upgrade begins.
+    pub previous: Option<PathBuf>,
 }
 
 /// The result of a run of the matrix.
@@ -297,13 +302,24 @@ fn schedule<J: Copy + Send + fmt::Display, T>(
 
 fn measure(job: Job<'_>, options: &Options, interrupt: &Interrupt) -> Result<Report, RunError> {
     let dir = job.dir(&options.dir);
-    let usual = trial::Options::for_shape(job.shape);
-    let trial_options = trial::Options {
-        hold: options.hold.unwrap_or(usual.hold),
-        ..usual
+    let report = match job.case {
+        Case::Fault(row) => {
+            let usual = trial::Options::for_shape(job.shape);
+            let trial_options = trial::Options {
+                hold: options.hold.unwrap_or(usual.hold),
+                ..usual
+            };
+            let deployment = Deployment::start(job.shape, &Setup::new(job.product), &dir)?;
+            trial::run(&deployment, row, &trial_options, &dir, interrupt)?
+        }
+        Case::Planned(plan) => trial::run_planned(
+            job.shape,
+            plan,
+            options.previous.as_deref(),
+            &dir,
+            interrupt,
+        )?,
     };
-    let deployment = Deployment::start(job.shape, &Setup::new(job.product), &dir)?;
-    let report = trial::run(&deployment, job.row, &trial_options, &dir, interrupt)?;
     let must_be_ok = options.known.is_some() && job.shape.failing_host().is_none();
     match report.standing_warning {
         _ if !report.is_valid => Err(RunError::Overloaded),
@@ -340,9 +356,13 @@ mod tests {
 
     #[test]
     fn every_line_of_the_committed_list_is_a_cell_of_the_matrix() {
-        let shapes = all_shapes();
-        let name = |job: &Job<'_>| format!("{} {}", job.shape.name(), job.row);
-        let cells: Vec<_> = Job::all(&shapes).iter().map(name).collect();
+        let name = |job: &Job<'_>| format!("{} {}", job.shape.name(), job.case);
+        let mut cells = Vec::new();
+        for suite in [Suite::Faults, Suite::Planned] {
+            let read = |(name, text)| Shape::read(name, text).unwrap();
+            let shapes = Vec::from_iter(suite.shapes().into_iter().map(read));
+            cells.extend(Job::all(suite, &shapes).iter().map(name));
+        }
         for listed in KnownFailures::parse(KNOWN_FAILURES.1, CELL_COLUMNS)
             .unwrap()
             .cases()
@@ -362,7 +382,7 @@ mod tests {
     #[test]
     fn keepalived_runs_beside_every_shape_without_bgp() {
         let shapes = all_shapes();
-        let jobs = Job::all(&shapes);
+        let jobs = Job::all(Suite::Faults, &shapes);
         for shape in &shapes {
             let mut own = jobs.iter().filter(|job| job.shape.name() == shape.name());
             let has_peer = own.any(|job| job.product == Product::Keepalived);

@@ -30,12 +30,12 @@ pub fn draw(cells: &[Cell]) -> String {
     let top_of = |rows: usize| TOP + ROW * f64::from(u32::try_from(rows).unwrap_or(u32::MAX));
     for (at, row) in grid.rows.iter().enumerate() {
         let y = top_of(at) + 13.0;
-        svg.text((LABELS - 60.0, y), Anchor::End, "#000", row.kind.name);
+        svg.text((LABELS - 60.0, y), Anchor::End, "#000", row.0);
         svg.text(
             (LABELS - 52.0, y),
             Anchor::Start,
             "#555",
-            &row.on.to_string(),
+            &row.1.to_string(),
         );
     }
     let mut x = LABELS;

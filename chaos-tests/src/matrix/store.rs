@@ -111,7 +111,7 @@ fn fingerprint(inputs: &impl fmt::Debug) -> String {
 #[cfg(test)]
 mod tests {
     use super::super::tests::all_shapes;
-    use super::super::{KnownFailures, SHAPES};
+    use super::super::{KnownFailures, SHAPES, Suite};
     use super::*;
     use crate::trial::Shape;
 
@@ -173,8 +173,9 @@ mod tests {
             reuse: Reuse::Same,
             known: Some(KnownFailures::default()),
             hold: None,
+            previous: None,
         };
-        test(&options, Job::all(&shapes)[0]);
+        test(&options, Job::all(Suite::Faults, &shapes)[0]);
     }
 
     fn reused(options: &Options, job: Job<'_>) -> [bool; 3] {

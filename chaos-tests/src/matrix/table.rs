@@ -6,10 +6,10 @@ use checkers::Checker;
 use serde::Serialize;
 
 use super::Cell;
-use crate::trial::{Product, Report, Row};
+use crate::trial::{On, Product, Report};
 
 /// The symbol shown in a cell for each failed check, and its legend text.
-pub(super) const MARKS: [(Checker, char, &str); 10] = [
+pub(super) const MARKS: [(Checker, char, &str); 11] = [
     (Checker::SingleOwner, 'S', "split brain"),
     (Checker::Connections, 'L', "balanced connections lost"),
     (Checker::OpenKept, 'Q', "everyday connections lost"),
@@ -17,6 +17,11 @@ pub(super) const MARKS: [(Checker, char, &str); 10] = [
         Checker::NewServed,
         'N',
         "everyday clients failed without a fault",
+    ),
+    (
+        Checker::FloatingKept,
+        'H',
+        "a floating address failed without a fault",
     ),
     (Checker::Bursts, 'B', "datagrams lost without a fault"),
     (Checker::StatusTrue, '!', "status OK while clients failed"),
@@ -43,16 +48,21 @@ pub(super) const EXCUSED: (&str, &str) = ("( )", "no ATM could have prevented th
 /// The cells of a run, arranged in rows and columns.
 pub(super) struct Grid<'a> {
     cells: &'a [Cell],
-    pub(super) rows: Vec<Row>,
+    /// The name and the host of each row.
+    pub(super) rows: Vec<(&'a str, On)>,
     /// Each shape, and the products that have cells in it.
     pub(super) shapes: Vec<(&'a str, Vec<Product>)>,
 }
 
 impl<'a> Grid<'a> {
-    /// Keeps the shapes in the order of `cells`.
+    /// Keeps the rows and the shapes in the order of `cells`.
     pub(super) fn new(cells: &'a [Cell]) -> Self {
         let mut shapes: Vec<(&str, Vec<Product>)> = Vec::new();
+        let mut rows = Vec::new();
         for cell in cells {
+            if !rows.contains(&cell.row()) {
+                rows.push(cell.row());
+            }
             match shapes.iter_mut().find(|(shape, _)| *shape == cell.shape) {
                 Some((_, products)) if products.contains(&cell.product) => {}
                 Some((_, products)) => products.push(cell.product),
@@ -62,17 +72,16 @@ impl<'a> Grid<'a> {
         shapes
             .iter_mut()
             .for_each(|(_, products)| products.sort_unstable());
-        let rows = Row::all().filter(|row| cells.iter().any(|cell| cell.is_in(*row)));
         Self {
             cells,
-            rows: rows.collect(),
+            rows,
             shapes,
         }
     }
 
-    pub(super) fn get(&self, row: Row, shape: &str, product: Product) -> Option<&'a Cell> {
+    pub(super) fn get(&self, row: (&str, On), shape: &str, product: Product) -> Option<&'a Cell> {
         let is_it =
-            |cell: &&Cell| cell.is_in(row) && cell.shape == shape && cell.product == product;
+            |cell: &&Cell| cell.row() == row && cell.shape == shape && cell.product == product;
         self.cells.iter().find(is_it)
     }
 }
@@ -99,7 +108,7 @@ pub(super) fn seconds(ns: u64) -> String {
 
 /// Returns the matrix for a terminal, with its legend.
 pub fn format_table(cells: &[Cell]) -> String {
-    const ROW: usize = 28;
+    const ROW: usize = 30;
     const CELL: usize = 11;
     let grid = Grid::new(cells);
     let (mut shapes, mut products) = (" ".repeat(ROW), format!("{:ROW$}", "outage in seconds"));
@@ -109,7 +118,7 @@ pub fn format_table(cells: &[Cell]) -> String {
     }
     let mut text = format!("{}\n{}\n", shapes.trim_end(), products.trim_end());
     for &row in &grid.rows {
-        let mut line = format!("{row:ROW$}");
+        let mut line = format!("{:ROW$}", format!("{} {}", row.0, row.1));
         for (shape, products) in &grid.shapes {
             for &product in products {
                 let cell = grid.get(row, shape, product);

@@ -41,6 +41,7 @@ pub use heal::{Healed, heal_all};
 pub use host::HostFault;
 pub use inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 pub use network::NetworkFault;
+pub(crate) use operation::empty_directory;
 pub use operation::{CHANGES_MAX, CLONE, OperationFault};
 pub use pair::generate_for_pair;
 pub use power::PowerFault;

@@ -224,7 +224,7 @@ fn lose_directory(
     down?;
     to_forget.store(true, Ordering::Relaxed);
     let data = Disk::at(nemesis.lab(), host)?.data()?;
-    empty(&data).map_err(ClusterError::io(format!("empty {}", data.display())))
+    empty_directory(&data).map_err(ClusterError::io(format!("empty {}", data.display())))
 }
 
 fn start_clone(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
@@ -247,7 +247,7 @@ fn start_clone(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result
     let (data, config) = (Disk::at(lab, host)?.data()?, to.join("atmd.toml"));
     let copy = || {
         fs::create_dir_all(&to)?;
-        empty(&to)?;
+        empty_directory(&to)?;
         copy_tree(&data, &to.join("data"))?;
         for name in ["clusterserver.conf", "cluster.key"] {
             copy_tree(&from.join(name), &to.join(name))?;
@@ -302,7 +302,7 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Deletes a directory's contents durably. Keeps the directory, which may be a mount point.
-fn empty(directory: &Path) -> io::Result<()> {
+pub(crate) fn empty_directory(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_name() == "lost+found" {

@@ -179,7 +179,7 @@ impl<'a> Clients<'a> {
             )?);
         }
         let mut assessments = None;
-        if deployment.product() == Product::Atm {
+        if deployment.product() == Product::Atm && options.asks_status {
             let atms = deployment.cluster().atms().into_iter();
             lock(&view).statuses = atms.map(|atm| (atm, StatusView::default())).collect();
             let view = Arc::clone(&view);

@@ -22,6 +22,8 @@ pub enum On {
     Backup,
     /// The first witness.
     Witness,
+    /// The first server.
+    Server,
     /// All ATMs, or the network that they share.
     All,
 }
@@ -32,6 +34,7 @@ impl fmt::Display for On {
             Self::Active => "active",
             Self::Backup => "backup",
             Self::Witness => "witness",
+            Self::Server => "server",
             Self::All => "all",
         })
     }
@@ -418,6 +421,7 @@ impl Row {
             On::Active | On::All => true,
             On::Backup => shape.forwarders().len() > 1,
             On::Witness => shape.witness().is_some(),
+            On::Server => !shape.config().servers.is_empty(),
         };
         is_used && has_target && product.has(shape) && (self.kind.fits)(shape)
     }
@@ -442,6 +446,7 @@ impl Row {
         Ok(match (self.on, self.kind.host) {
             (On::All, None) => Target::AllAtms,
             (On::All, Some(host)) => Target::Host(host.to_owned()),
+            (On::Server, _) => Target::Server(1),
             (On::Active, _) => Target::Host(deployment.active()?),
             (On::Backup, _) => Target::Host(deployment.backup()?),
             (On::Witness, _) => Target::Host(deployment.shape().witness().unwrap_or_default()),

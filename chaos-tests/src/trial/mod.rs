@@ -12,6 +12,7 @@ mod calm;
 mod clients;
 mod deployment;
 mod faults;
+mod planned;
 mod renumber;
 mod report;
 mod shape;
@@ -26,12 +27,14 @@ use clients::Clients;
 pub use deployment::{Deployment, Product, Setup};
 use faults::Sequel;
 pub use faults::{FAULTS, FaultKind, On, Row, SLIGHT_LOSS};
+pub use planned::{Down, Operation, Plan, run_planned};
 use report::Judged;
 pub use report::{Report, Survival};
 pub use shape::{Shape, ShapeError};
 
 use crate::clock::monotonic_ns;
 use crate::history::{FaultStart, History, Lasting, Op, Recorder};
+use crate::lines;
 use crate::nemesis::{Fault, GrayFault, Nemesis, Target, Undo};
 use crate::run::{HISTORY_FILE, Interrupt, RunError, judge, logged};
 
@@ -62,6 +65,8 @@ pub struct Options {
     pub connections: usize,
     /// The seed of the everyday traffic, or `None` to run without it.
     pub everyday_seed: Option<u64>,
+    /// Whether every ATM is asked for its status each second.
+    pub asks_status: bool,
 }
 
 impl Options {
@@ -77,6 +82,7 @@ impl Options {
             pings: false,
             connections: 3,
             everyday_seed: Some(1),
+            asks_status: true,
         }
     }
 }
@@ -115,15 +121,26 @@ pub fn run(
     let seen = trial.play(row, standing_warning)?;
     let connections = trial.clients.finish();
     recorder.finish()?;
-    let panics = logged(deployment.cluster(), "panicked at", "panicked")?;
-    let judgement = judge(dir, panics)?;
-    let history = History::read(&dir.join(HISTORY_FILE))?;
     let judged = match deployment.product() {
         Product::Atm => Judged::Atm,
         Product::Keepalived => Judged::Peer {
             is_isolated: row.kind.isolates,
         },
     };
+    judge_trial(deployment, dir, judged, seen, connections)
+}
+
+/// Checks the finished history in `dir`, and the daemons' logs.
+fn judge_trial(
+    deployment: &Deployment,
+    dir: &Path,
+    judged: Judged,
+    seen: Seen,
+    connections: Vec<[lines::Report; 2]>,
+) -> Result<Report, RunError> {
+    let panics = logged(deployment.cluster(), "panicked at", "panicked")?;
+    let judgement = judge(dir, panics)?;
+    let history = History::read(&dir.join(HISTORY_FILE))?;
     Ok(Report::new(&history, &judgement, judged, seen, connections))
 }
 

@@ -6,7 +6,7 @@ use checkers::{
 use serde::{Deserialize, Serialize};
 
 use super::Seen;
-use crate::history::{History, Op};
+use crate::history::{History, Lasting, Op};
 use crate::lines;
 use crate::observer::SPLIT_BRAINS_MAX;
 use crate::run::Judgement;
@@ -46,7 +46,7 @@ pub struct Report {
     /// Whether the deployment was healthy again after the fault.
     pub has_recovered: bool,
     /// False if the machine was so busy that the observer missed frames, or the client stalled for
-    /// more than a tenth of the outage limit.
+    /// more than a fifth of the time to notice an outage.
     pub is_valid: bool,
     /// The names of the checkers that did not pass, and `panic` if a daemon panicked.
     pub failed: Vec<String>,
@@ -151,7 +151,8 @@ impl Report {
         self.heal_outage_ns = worst(fault.id, (fault.to_ns, u64::MAX));
         self.crash_outage_ns = crashes.iter().map(|it| worst(it.id, (0, u64::MAX))).max();
         let bound_ns = fault.lasting.as_ref().map(|lasting| lasting.bound_ns);
-        self.is_valid = Some(10 * client_stall_ns(history)) <= bound_ns;
+        let notice_ns = fault.lasting.as_ref().map(Lasting::notice_ns);
+        self.is_valid = Some(5 * client_stall_ns(history)) <= notice_ns;
         // The crash checker needs status reports, which competing products lack. Check their outage
         // here instead.
         if judged != Judged::Atm && !self.is_excused && self.crash_outage_ns >= bound_ns {

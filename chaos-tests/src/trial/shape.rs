@@ -3,6 +3,8 @@
 //! All settings that affect failover are preserved: ATMs, witnesses, timers, placement, forwarding
 //! methods and schedulers. Addresses, health checks and programs are replaced.
 
+mod changes;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;

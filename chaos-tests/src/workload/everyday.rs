@@ -190,7 +190,7 @@ impl Shared {
                 match service.keeps_connections {
                     true => record(Checker::OpenKept, talk.await.err().as_ref()),
                     false => record(
-                        Checker::NewServed,
+                        Checker::FloatingKept,
                         within(NEW_MAX, talk).await.err().as_ref(),
                     ),
                 }

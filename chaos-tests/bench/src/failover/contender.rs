@@ -118,6 +118,7 @@ impl Contender {
             interval: Duration::from_millis(1),
             pings: true,
             everyday_seed: None,
+            asks_status: true,
             connections: if self.carries_connections() {
                 CONNECTIONS
             } else {

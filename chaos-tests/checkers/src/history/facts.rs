@@ -208,6 +208,9 @@ pub struct Lasting {
     pub notice_ns: Option<u64>,
     /// Replaces the usual [time to recover](Self::recovery_ns).
     pub recovery_ns: Option<u64>,
+    /// The checks of everyday traffic that must pass all the same, because this is planned work.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub enforced: Vec<crate::Checker>,
 }
 
 impl Lasting {

@@ -144,6 +144,7 @@ impl World<'_> {
                 excused: excused.collect(),
                 notice_ns: Some(FAULT_BOUND_MS * MS),
                 recovery_ns: Some(RECOVERY_MS * MS),
+                enforced: Vec::new(),
             }),
             ..FaultStart::default()
         })));

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use chaos_tests::matrix::{Cell, Job};
+use chaos_tests::matrix::{Case, Cell, Job};
 use chaos_tests::run::{Faults, Interrupt, RunError};
 use chaos_tests::trial::{self, Deployment, Product, Row, Setup, Shape};
 use rand::prelude::*;
@@ -111,7 +111,7 @@ impl Series<'_> {
             let cell = Cell::new(
                 Job {
                     shape,
-                    row,
+                    case: Case::Fault(row),
                     product,
                 },
                 String::new(),
@@ -122,10 +122,11 @@ impl Series<'_> {
             }
             cells.push(cell);
         }
-        let untested = self
-            .rows
-            .iter()
-            .filter(|row| !cells.iter().any(|cell| cell.is_in(**row)));
+        let untested = self.rows.iter().filter(|row| {
+            !cells
+                .iter()
+                .any(|cell| cell.row() == (row.kind.name, row.on))
+        });
         let untested: Vec<_> = untested.map(Row::to_string).collect();
         let failed = cells.iter().filter(|cell| !cell.report.failed.is_empty());
         let (failed, trials) = (failed.count(), cells.len());

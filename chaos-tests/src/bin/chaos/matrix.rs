@@ -1,5 +1,6 @@
 //! `chaos matrix`.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,9 +9,11 @@ use std::thread;
 use std::time::Duration;
 
 use chaos_tests::lab::LabError;
-use chaos_tests::matrix::{self, Cell, Job, KNOWN_FAILURES, KnownFailures, Reuse, SHAPES, Totals};
+use chaos_tests::matrix::{
+    self, Case, Cell, Job, KNOWN_FAILURES, KnownFailures, Reuse, Suite, Totals,
+};
 use chaos_tests::run::Interrupt;
-use chaos_tests::trial::{FAULTS, On, Product, Shape};
+use chaos_tests::trial::{FAULTS, On, Operation, Product, Shape};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
 use super::output::{self, Output};
@@ -22,9 +25,11 @@ const TOTALS: (&str, &str) = ("<!-- totals -->\n", "<!-- end of totals -->");
 /// Options of `chaos matrix`. Lists are separated by commas.
 #[derive(clap::Args)]
 pub(crate) struct Args {
+    /// The part of the matrix to run
+    #[arg(long, default_value = "faults")]
+    suite: Suite,
     /// Run only these shapes
-    #[arg(long, value_delimiter = ',')]
-    #[arg(value_parser = PossibleValuesParser::new(SHAPES.map(|it| it.0)))]
+    #[arg(long, value_delimiter = ',', value_parser = shape_names())]
     shape: Vec<String>,
     /// Run this clusterserver.conf in place of the shapes, with stand-ins for its servers
     #[arg(long, value_name = "FILE", conflicts_with = "shape")]
@@ -32,7 +37,13 @@ pub(crate) struct Args {
     /// Run only these faults
     #[arg(long, value_delimiter = ',', value_parser = fault_names())]
     fault: Vec<String>,
-    /// Run only the faults that target these hosts
+    /// Run only these planned operations
+    #[arg(long, value_delimiter = ',', conflicts_with = "fault")]
+    operation: Vec<Operation>,
+    /// The atmd of the previous release, which the operation `upgrade` needs
+    #[arg(long, value_name = "FILE")]
+    previous: Option<PathBuf>,
+    /// Run only the rows that target these hosts
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     on: Vec<On>,
     /// Run only these products
@@ -52,11 +63,16 @@ pub(crate) struct Args {
     dir: PathBuf,
     /// Write matrix.svg into this directory, and the totals into its FAILOVER.md
     #[arg(long, value_name = "DIR")]
-    #[arg(conflicts_with_all = ["shape", "conf", "fault", "on", "product"])]
+    #[arg(conflicts_with_all = ["suite", "shape", "conf", "fault", "operation", "on", "product"])]
     write: Option<PathBuf>,
     /// Output format
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
+}
+
+fn shape_names() -> PossibleValuesParser {
+    let shapes = [Suite::Faults, Suite::Planned].map(Suite::shapes).concat();
+    PossibleValuesParser::new(BTreeSet::from_iter(shapes.iter().map(|it| it.0)))
 }
 
 fn fault_names() -> PossibleValuesParser {
@@ -70,21 +86,34 @@ fn fault_names() -> PossibleValuesParser {
 pub(crate) fn main(args: &Args) -> ExitCode {
     let shapes = match &args.conf {
         Some(file) => lasting::read_shape(file).map(|shape| vec![shape]),
-        None => built_in_shapes(&args.shape),
+        None => built_in_shapes(args.suite, &args.shape),
     };
     let shapes = match shapes {
         Ok(shapes) => shapes,
         Err(error) => return output::wrong_usage(&*error),
     };
-    let mut jobs = Job::all(&shapes);
+    let mut jobs = Job::all(args.suite, &shapes);
+    let operation = |job: &Job<'_>| match job.case {
+        Case::Fault(_) => None,
+        Case::Planned(plan) => Some(plan.operation),
+    };
+    let operations = Vec::from_iter(args.operation.iter().copied().map(Some));
     jobs.retain(|job| {
-        let fault = job.row.kind.name.to_owned();
-        allows(&args.fault, &fault)
-            && allows(&args.on, &job.row.on)
+        allows(&args.fault, &job.case.name())
+            && allows(&operations, &operation(job))
+            && allows(&args.on, &job.case.on())
             && allows(&args.product, &job.product)
     });
+    let upgrades = jobs
+        .iter()
+        .any(|it| operation(it) == Some(Operation::Upgrade));
+    if upgrades && !args.previous.as_ref().is_some_and(|it| it.is_file()) {
+        let why = "an upgrade needs the atmd of the previous release: name it with --previous, or \
+                   choose other operations with --operation";
+        return output::wrong_usage(&*Box::<dyn Error>::from(why));
+    }
     if jobs.is_empty() {
-        let why = "no cell has this shape, fault, host and product: leave out one of the options";
+        let why = "no cell of this suite matches all of the options: leave out one of them";
         return output::wrong_usage(&*Box::<dyn Error>::from(why));
     }
     if let Err(code) = privileges::settle() {
@@ -97,9 +126,13 @@ fn allows<T: PartialEq>(selection: &[T], item: &T) -> bool {
     selection.is_empty() || selection.contains(item)
 }
 
-/// Returns the shapes of the matrix that have these `names`, or all if there are no names.
-pub(crate) fn built_in_shapes(names: &[String]) -> Result<Vec<Shape>, Box<dyn Error>> {
-    let chosen = SHAPES.iter().filter(|it| allows(names, &it.0.to_owned()));
+/// Returns the shapes of `suite` that have these `names`, or all if there are no names.
+pub(crate) fn built_in_shapes(
+    suite: Suite,
+    names: &[String],
+) -> Result<Vec<Shape>, Box<dyn Error>> {
+    let all = suite.shapes().into_iter();
+    let chosen = all.filter(|it| allows(names, &it.0.to_owned()));
     let shapes = chosen.map(|(name, text)| Shape::read(name, text));
     Ok(shapes.collect::<Result<_, _>>()?)
 }
@@ -123,6 +156,11 @@ fn measure(args: &Args, jobs: &[Job<'_>]) -> Result<bool, Box<dyn Error>> {
         reuse: args.reuse,
         known: args.conf.is_none().then(|| known.clone()),
         hold: args.hold,
+        previous: args
+            .previous
+            .as_ref()
+            .map(std::path::absolute)
+            .transpose()?,
     };
     let outcome = matrix::run(jobs, &options, &Interrupt::listen()?)?;
     let cells = &outcome.cells;

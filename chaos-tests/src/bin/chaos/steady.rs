@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use chaos_tests::injectors::Busy;
 use chaos_tests::lab::with_causes;
-use chaos_tests::matrix::SHAPES;
+use chaos_tests::matrix::{SHAPES, Suite};
 use chaos_tests::run::{Interrupt, RunError};
 use chaos_tests::trial::{self, Deployment, On, Product, Report, Row, SLIGHT_LOSS, Setup, Shape};
 use checkers::Checker;
@@ -39,7 +39,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn main(args: &Args) -> ExitCode {
-    let shapes = match matrix::built_in_shapes(&args.shape) {
+    let shapes = match matrix::built_in_shapes(Suite::Faults, &args.shape) {
         Ok(shapes) => shapes,
         Err(error) => return output::wrong_usage(&*error),
     };
