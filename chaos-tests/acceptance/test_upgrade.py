@@ -113,6 +113,8 @@ class Upgrade(ClusterCase):
         for traffic in self.clients:
             traffic.is_holding = False
         drain, install, enable = read_blocks(PAGE, "The servers")
+        if package == OLD:
+            install, = read_blocks(PAGE, "Downgrading")
         for server in self.servers:
             self.atms[0].sh(drain.replace("serv2", server.name))
             self.install(server, package, install)
