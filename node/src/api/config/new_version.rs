@@ -67,6 +67,11 @@ pub(super) async fn prepare(
     let mut warnings = Vec::from_iter(parsed.warnings.iter().map(convert::warning));
     let kept = parsed.kept_addresses.into_iter();
     warnings.extend(kept.map(|why| convert::general_warning("address-kept", why)));
+    if from == 0 && drops_former_defaults(&node.state_machine.state().0, &file) {
+        let what = "the check times, `fall=` or heartbeats that this file leaves out had other \
+                    defaults in the version in force: see CHANGELOG.md for how to keep them";
+        warnings.push(convert::general_warning("defaults-changed", what.into()));
+    }
     if !before.has_former_defaults {
         return Ok((file, warnings));
     }
@@ -75,13 +80,7 @@ pub(super) async fn prepare(
         version.is_some_and(|it| it.source == file.source && it.hosts == file.hosts)
     });
     let written_out = conf::keep_former_defaults(&before.source, &file.source);
-    if written_out == file.source {
-        return Ok((file, warnings));
-    }
-    if from == 0 && !is_in_force {
-        let what = "the check times, `fall=` or heartbeats that this file leaves out had other \
-                    defaults in the version in force: see CHANGELOG.md for how to keep them";
-        warnings.push(convert::general_warning("defaults-changed", what.into()));
+    if written_out == file.source || (from == 0 && !is_in_force) {
         return Ok((file, warnings));
     }
     let checked = conf::check("source", &written_out);
@@ -93,6 +92,19 @@ pub(super) async fn prepare(
         file.source = written_out;
     }
     Ok((file, warnings))
+}
+
+/// Returns true if `file` changes a value that the last file had by a former default. The edits
+/// since then have written that value out, so the current version does not show it.
+fn drops_former_defaults(state: &State, file: &ClusterFile) -> bool {
+    let number = state.last_file();
+    let last = state.versions().get(&number);
+    let Some(last) = last.filter(|_| state.origin(number).is_none()) else {
+        return false;
+    };
+    let current = state.versions().values().next_back();
+    !current.is_some_and(|it| it.source == file.source && it.hosts == file.hosts)
+        && conf::keep_former_defaults(&last.source, &file.source) != file.source
 }
 
 /// Fails if a service cannot work, unless it has the same fault in the `stored` text.
@@ -117,7 +129,31 @@ fn refuse_broken_services(found: &[Diagnostic], stored: Option<&String>) -> Resu
 
 #[cfg(test)]
 mod tests {
+    use model::command::{Command, Control};
+    use model::state::origin::Origin;
+
     use super::*;
+
+    #[test]
+    fn the_first_file_after_an_upgrade_drops_former_defaults_even_after_an_edit() {
+        let old = "AtmPool\nAddAtm 10.0.0.1\nHeartBeatDelay 2\nEndAtmPool\n";
+        let (edited, new) = (conf::keep_former_defaults(old, old), format!("{old}#\n"));
+        let file = ClusterFile {
+            config: conf::check("", &new).config.unwrap(),
+            source: new,
+            hosts: [].into(),
+        };
+        let mut state = State::default();
+        for (text, by, drops) in [
+            (old, "0.2.0".to_owned(), true),
+            (edited.as_str(), Origin::Edit.sign("a"), true),
+            (old, Origin::File.sign("a"), false),
+        ] {
+            let control = Control::apply_text(text, [].into(), None, &by).unwrap();
+            state.apply(Command::Control(control));
+            assert_eq!(drops_former_defaults(&state, &file), drops, "{by}");
+        }
+    }
 
     #[test]
     fn only_the_faults_of_the_stored_version_are_excused() {
