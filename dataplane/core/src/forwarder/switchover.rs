@@ -39,23 +39,24 @@ impl Forwarder {
         }
     }
 
-    /// Judges the oldest packets again, up to the first one that must go on waiting.
+    /// Judges the next packets again. One that must go on waiting holds up no other, because it may
+    /// be for another address, or be an ATM's own probe that nobody relays.
     pub(super) fn retry_switchover(&mut self, now: Instant, out: &mut impl Sink) {
         if !self.pipeline.flows.switchover.begin_retry(now) {
             return;
         }
         let mut out = Resolving::new(out);
-        for _ in 0..RETRY_SLICE {
-            let Some(mut oldest) = self.pipeline.flows.switchover.take() else {
+        for _ in 0..RETRY_SLICE.min(self.awaiting_switchover()) {
+            let Some(mut next) = self.pipeline.flows.switchover.take() else {
                 break;
             };
             self.pipeline.labels = FlowLabels::default();
             // After a pause of the process, the packet is as stale as those in the socket.
-            oldest.frame.waited = now.saturating_since(oldest.until);
-            let verdict = self.classify_ip(oldest.frame, &mut oldest.packet, now, &mut out);
-            if verdict == FENCED && now < oldest.until {
-                self.pipeline.flows.switchover.put_back(oldest);
-                break;
+            next.frame.waited = now.saturating_since(next.until);
+            let verdict = self.classify_ip(next.frame, &mut next.packet, now, &mut out);
+            if verdict == FENCED && now < next.until {
+                self.pipeline.flows.switchover.put_back(next);
+                continue;
             }
             let (counters, labels) = (&mut self.pipeline.counters, self.pipeline.labels);
             match verdict {

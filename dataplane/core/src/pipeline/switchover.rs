@@ -24,7 +24,7 @@ const BYTES_MAX: usize = 8 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) const RETRY_SLICE: usize = 64;
 
-/// The packets that this ATM could neither forward nor relay, oldest first.
+/// The packets that this ATM could neither forward nor relay.
 #[derive(Debug, Default)]
 pub(crate) struct SwitchoverQueue {
     packets: VecDeque<Waiting>,
@@ -85,17 +85,17 @@ impl SwitchoverQueue {
     }
 
     pub(crate) fn take(&mut self) -> Option<Waiting> {
-        let oldest = self.packets.pop_front()?;
-        self.bytes -= oldest.packet.len();
+        let next = self.packets.pop_front()?;
+        self.bytes -= next.packet.len();
         if self.packets.is_empty() {
             self.packets.shrink_to_fit();
         }
-        Some(oldest)
+        Some(next)
     }
 
-    /// Undoes [`take`](Self::take).
-    pub(crate) fn put_back(&mut self, oldest: Waiting) {
-        self.bytes += oldest.packet.len();
-        self.packets.push_front(oldest);
+    /// Lets a packet wait for its next turn.
+    pub(crate) fn put_back(&mut self, next: Waiting) {
+        self.bytes += next.packet.len();
+        self.packets.push_back(next);
     }
 }

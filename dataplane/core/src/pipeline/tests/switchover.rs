@@ -54,6 +54,17 @@ fn the_successor_forwards_what_was_relayed_before_its_lease_began() {
 }
 
 #[test]
+fn a_packet_that_cannot_be_relayed_holds_up_no_other() {
+    let mut rig = former_owner();
+    for frame in [syn(1, OTHER_ATM), syn(2, ROUTER)] {
+        assert_eq!(rig.raw(&frame), Verdict::Held);
+    }
+    rig.set_other_atms(others(Some(ACTIVE_ADDRESS)));
+    rig.sleep(2 * MS);
+    assert_eq!(rig.out.relayed, [between(ATM, OTHER_ATM, &syn(2, ROUTER))]);
+}
+
+#[test]
 fn a_packet_is_not_sent_late() {
     for is_paused in [false, true] {
         let mut rig = former_owner();
