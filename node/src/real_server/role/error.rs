@@ -117,8 +117,8 @@ pub enum ServerRoleError {
     /// A previous run's journal cannot be parsed, so its changes are unknown.
     #[error(
         "the journal {path} is damaged ({reason}): undo by hand what it lists (VIPs: `ip addr del VIP dev lo`; \
-         links: `ip link del {TUNNEL_DEVICE}`, `ip link del {TUNNEL_DEVICE_6IN4}`; table: `nft delete table inet atm_server`; \
-         rules: `ip rule del table 7411`, `ip -6 rule del table 7411`; sysctls) or reboot, \
+         links: `ip link del {TUNNEL_DEVICE}`, `ip link del {TUNNEL_DEVICE_6IN4}`; tables: `nft delete table inet atm_server`, \
+         `nft delete table arp atm_arp`; rules: `ip rule del table 7411`, `ip -6 rule del table 7411`; sysctls) or reboot, \
          then delete the file"
     )]
     CorruptJournal { path: PathBuf, reason: String },
