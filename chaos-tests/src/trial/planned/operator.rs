@@ -116,13 +116,12 @@ impl<'a> Operator<'a, '_> {
         if !self.finish_leaving(STEP_MAX)? {
             return Err(self.ineffective("leave before it joins"));
         }
-        self.cluster().end(self.host)?;
-        if self.deployment.lab().host(self.host)?.is_atm() {
-            let disk = Disk::at(self.deployment.lab(), self.host);
-            let data = disk.and_then(|it| it.data()).map_err(ClusterError::from)?;
-            empty_directory(&data).map_err(RunError::file("empty", data))?;
+        if !self.deployment.lab().host(self.host)?.is_atm() {
+            return Ok(self.cluster().end(self.host)?);
         }
-        Ok(())
+        let disk = Disk::at(self.deployment.lab(), self.host);
+        let data = disk.and_then(|it| it.data()).map_err(ClusterError::from)?;
+        empty_directory(&data).map_err(RunError::file("empty", data))
     }
 
     /// Returns the status, if the ATM that is asked replies.
