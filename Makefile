@@ -254,12 +254,12 @@ matrix: build ## each fault in each shape, beside keepalived; MATRIX='--shape pa
 # An upgrade begins with this daemon. By default, it is built from the commit of the last release,
 # in a directory of its own, because cargo would mistake one tree's build for the other's.
 PREVIOUS_DIR = $(abspath $(TARGET))/previous-$(shell git log -1 --format=%h -- chaos-tests/released)
-PREVIOUS ?= $(PREVIOUS_DIR)/target/demo/atmd
+PREVIOUS ?= $(PREVIOUS_DIR)/target/debug/atmd
 planned: build ## each planned operation on each kind of host; takes MATRIX, and PREVIOUS for an older atmd
 	@$(INSTALL) lab bird2 git
 	test -x $(PREVIOUS) || { mkdir -p $(PREVIOUS_DIR) && \
 	  git archive $(lastword $(subst -, ,$(PREVIOUS_DIR))) | tar -xC $(PREVIOUS_DIR) && cd $(PREVIOUS_DIR) && \
-	  cargo build --locked --profile demo --target-dir target $(CRATES) --bin atmd; }
+	  cargo build --locked --target-dir target $(CRATES) --bin atmd; }
 	$(CHAOS) matrix --suite planned --previous $(PREVIOUS) --dir $(TARGET)/planned $(MATRIX)
 
 steady: build ## no address may move beside busy CPUs and with 1 % loss; takes TIME
