@@ -548,7 +548,7 @@ async fn report(
 const NO_RESPONSE_MAX: Duration = Duration::from_secs(5);
 
 /// Reports the progress of the membership change that `version` causes, until it is complete. Does
-/// not wait for an ATM that has not been started yet.
+/// not wait for an ATM that is not running.
 async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
     let end = Instant::now() + MEMBERSHIP_WAIT_MAX;
     let (mut shown, mut last_response) = (String::new(), Instant::now());
@@ -572,13 +572,15 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
             Some(change) => change,
             None => "waiting for a leader election".to_owned(),
         };
+        // A new leader may not have heard from a running ATM yet, so one such report is too few.
+        let is_stuck = shown == what && what.contains(NEEDS_OPERATOR);
         if shown != what {
             output::log(format_args!("members: {}", printable(&what)));
             shown = what;
         }
         // If the contacted ATM was itself removed, it receives no further updates.
         let is_silent = last_response.elapsed() > NO_RESPONSE_MAX;
-        if is_silent || Instant::now() > end || shown.contains(NEEDS_OPERATOR) {
+        if is_silent || is_stuck || Instant::now() > end {
             output::log(format_args!(
                 "members: the change continues in the background; see `atmctl status`"
             ));

@@ -53,6 +53,8 @@ pub struct MemberStatus {
     /// Whether the member has responded since the leader learned of the latest stop. `reachable`
     /// alone is still true just after a crash.
     pub has_answered: bool,
+    /// Whether the member serves an address alone, or has yet to confirm that it has released one.
+    pub owns_address: bool,
 }
 
 impl MemberStatus {
@@ -211,12 +213,15 @@ impl MembershipView {
                 "{peer_addr} has no vote while it is stopped: start its atmd"
             ));
         }
-        match self.members.get(&self.me) {
-            Some(me) if !self.is_wanted(me) => MembershipStep::Wait(format!(
+        let serves = |(id, member): &(&NodeId, &MemberStatus)| {
+            !self.is_wanted(member) && (**id == self.me || member.owns_address)
+        };
+        match self.members.iter().find(serves) {
+            Some((_, member)) => MembershipStep::Wait(format!(
                 "{} must switch over before it leaves",
-                me.peer_addr.name
+                member.peer_addr.name
             )),
-            Some(_) | None => MembershipStep::Idle,
+            None => MembershipStep::Idle,
         }
     }
 
@@ -273,9 +278,10 @@ impl MembershipView {
 
     /// Returns true if a learner should be removed now.
     ///
-    /// A demoted voter stays until it has replicated its own demotion, unless it is unreachable. A
-    /// configured learner is removed only if it is unreachable and the same ATM is waiting to join
-    /// with a new data directory.
+    /// A demoted voter stays until it has replicated its own demotion and handed its addresses
+    /// over, unless it is unreachable. After its removal, they could move only once its lease has
+    /// expired. A configured learner is removed only if it is unreachable and the same ATM is
+    /// waiting to join with a new data directory.
     fn should_remove(&self, id: NodeId, learner: &MemberStatus) -> bool {
         if id == self.me {
             return false;
@@ -283,7 +289,7 @@ impl MembershipView {
         if self.is_wanted(learner) {
             return !learner.reachable && self.waiting.contains(&learner.peer_addr.name);
         }
-        learner.caught_up || !learner.reachable
+        (learner.caught_up && !learner.owns_address) || !learner.reachable
     }
 
     fn set_voters(&self, next: BTreeSet<NodeId>) -> MembershipStep {
@@ -299,7 +305,7 @@ impl MembershipView {
         let names = unreachable.iter().filter_map(|id| self.members.get(id));
         let names: Vec<&str> = names.map(|member| member.peer_addr.name.as_str()).collect();
         MembershipStep::Wait(format!(
-            "the change would leave no quorum: {} cannot be reached",
+            "the change would leave no quorum: {} cannot be reached; start its atmd",
             names.join(", ")
         ))
     }
@@ -337,8 +343,8 @@ mod tests {
 
     /// Builds a view from a compact notation. Each member is an ID, then `v` (voter) or `l`
     /// (learner), then `+` (caught up), `~` (catching up) or `-` (unreachable). A trailing `M`
-    /// means that its address differs from the configured one, `S` that it is stopping, and `Q`
-    /// that it has not answered since the latest stop.
+    /// means that its address differs from the configured one, `S` that it is stopping, `Q`
+    /// that it has not answered since the latest stop, and `A` that it owns an address.
     fn view(wanted: &[u64], members: &str, waiting: &[u64]) -> MembershipView {
         let peer_addr = |id: u64, host: u64| PeerAddr {
             name: format!("atm{id}"),
@@ -364,6 +370,7 @@ mod tests {
                 caught_up: signs[2] == '+',
                 is_stopping: signs.contains(&'S'),
                 has_answered: signs[2] != '-' && !signs.contains(&'Q'),
+                owns_address: signs.contains(&'A'),
             };
             view.members.insert(NodeId(id), member);
         }
@@ -390,7 +397,10 @@ mod tests {
         assert_eq!(found, votes(&[1, 2]), "one goes");
         let found = step(&[1, 2], "1v+ 2v+ 3l+");
         assert_eq!(found, Remove(NodeId(3)), "it knows");
-        let found = step(&[1, 2], "1v+ 2v+ 3l-");
+        let found = step(&[1, 2], "1v+ 2v+ 3l+A");
+        let why = "atm3 must switch over before it leaves".to_owned();
+        assert_eq!(found, Wait(why), "it still serves");
+        let found = step(&[1, 2], "1v+ 2v+ 3l-A");
         assert_eq!(found, Remove(NodeId(3)), "it cannot know");
         let found = step(&[1, 2], "1v+ 2v+ 3v-");
         assert_eq!(found, votes(&[1, 2]), "a dead one goes");

@@ -131,6 +131,15 @@ fn update_permission(node: &Node, wanted: &[PeerAddr]) {
 fn read_view(node: &Node, wanted: Vec<PeerAddr>) -> Option<(MembershipView, Option<LogId>)> {
     let bar = node.read_group(|state| state.ineligibility(&node.local.name));
     let is_witness = bar == Some(Ineligibility::Witness);
+    let owners: BTreeSet<NodeId> = node.read_group(|state| {
+        let alone = state.leases().ownerships().filter(|(_, it)| !it.is_ecmp);
+        let leases = alone.flat_map(|(_, it)| {
+            let former = it.moving.iter().flat_map(|moving| &moving.waits_for);
+            it.owner.iter().chain(former)
+        });
+        let leases = leases.filter_map(|lease| state.leases().node_lease(*lease));
+        leases.map(|lease| lease.node).collect()
+    });
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow_watched();
     let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
@@ -176,6 +185,7 @@ fn read_view(node: &Node, wanted: Vec<PeerAddr>) -> Option<(MembershipView, Opti
                 || node
                     .lease
                     .read(|it| it.has_synced(NodeId(*id), roll_call.since)),
+            owns_address: owners.contains(&NodeId(*id)),
         };
         (NodeId(*id), member)
     });

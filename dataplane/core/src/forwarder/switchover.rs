@@ -30,7 +30,8 @@ impl Forwarder {
             return FENCED;
         }
         // An ATM relays only to the owner, so it has learned of the move first.
-        if let Claimant::Atm(_) = nic.atms.owner(frame.link.source) {
+        let from = frame.link.source;
+        if matches!(nic.atms.owner(from), Claimant::Atm(_)) || nic.atms.is_departing(from, now) {
             queue.open(now);
         }
         match queue.is_open(now) && queue.keep(frame, packet) {

@@ -43,14 +43,19 @@ fn the_former_owner_relays_what_arrived_or_awaited_a_record_in_order() {
 
 #[test]
 fn the_successor_forwards_what_was_relayed_before_its_lease_began() {
-    let mut rig = introduced(Rig::backup(), None);
-    assert_eq!(rig.raw(&syn(1, OTHER_ATM)), Verdict::Held);
-    rig.sleep(100 * MS);
-    assert_eq!(rig.connections_and_pending(), (0, 0));
-    rig.activate();
-    rig.sleep(2 * MS);
-    assert_eq!(rig.connections_and_pending(), (1, 0));
-    assert_eq!(rig.counters().event(Event::HeldReleased), 1);
+    for is_leaving in [false, true] {
+        let mut rig = introduced(Rig::backup(), None);
+        if is_leaving {
+            rig.set_other_atms(OtherAtms::default());
+        }
+        assert_eq!(rig.raw(&syn(1, OTHER_ATM)), Verdict::Held, "{is_leaving}");
+        rig.sleep(100 * MS);
+        assert_eq!(rig.connections_and_pending(), (0, 0));
+        rig.activate();
+        rig.sleep(2 * MS);
+        assert_eq!(rig.connections_and_pending(), (1, 0));
+        assert_eq!(rig.counters().event(Event::HeldReleased), 1);
+    }
 }
 
 #[test]
