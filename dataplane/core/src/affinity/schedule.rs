@@ -64,7 +64,8 @@ pub(super) fn reuses_server(
     now: Instant,
 ) -> bool {
     let entry = &connections[id];
-    if entry.is_busy(now) {
+    // An inherited entry only looks busy, because its timer has begun with the takeover.
+    if entry.is_busy(now) && !entry.is_inherited() {
         return true;
     }
     let is_over = (entry.is_over() && !entry.may_be_alive()) || entry.is_leaving();

@@ -393,6 +393,11 @@ impl Connection {
         is_active && now < self.seen + MOMENT
     }
 
+    /// Returns whether the connection has had no packet since it was taken over.
+    pub(crate) const fn is_inherited(&self) -> bool {
+        self.state.is_inherited()
+    }
+
     /// Returns whether a FIN or an RST has closed the connection.
     pub(crate) const fn is_over(&self) -> bool {
         self.state.is_closing() || matches!(self.state, FlowState::Reset)

@@ -15,6 +15,8 @@ pub struct Rotation {
     pub share: SharedList<(ServerId, u16)>,
     pub offering: SharedList<ServerId>,
     pub healthy_servers: SharedList<ServerId>,
+    /// Also leaves out a server that gets no clients until its first verdict. It may have been
+    /// removed and added again, and its old records must not bring it new connections.
     pub serving: SharedList<ServerId>,
     pub reset: SharedList<ServerId>,
 }
@@ -41,18 +43,26 @@ impl<'a> Availability<'a> {
 
     fn rotation(self, id: VirtualServiceId) -> Rotation {
         let healthy_servers = SharedList::from(self.healthy_servers(id));
+        let share = self.share(id);
+        let is_waiting = |server: ServerId| {
+            self.is_pending(server, id) && share.iter().all(|(it, _)| *it != server)
+        };
         Rotation {
-            share: self.share(id).into(),
             offering: match self.catalog.server_group(id) {
                 Some(group) => group.servers.clone(),
                 None => self.catalog.offering(id).into(),
             },
             serving: match self.catalog.is_single_writer(self.catalog.offered_as(id))
                 || self.health.kept().next().is_some()
+                || !self.health.pending.is_empty()
             {
-                true => self.serving(id).into(),
+                true => {
+                    let serving = self.serving(id).into_iter();
+                    Vec::from_iter(serving.filter(|it| !is_waiting(*it))).into()
+                }
                 false => healthy_servers.clone(),
             },
+            share: share.into(),
             healthy_servers,
             reset: self.reset(id).into(),
         }

@@ -146,6 +146,12 @@ impl<'a> Availability<'a> {
         self.share_among(service, entry, |_| true)
     }
 
+    /// Returns true if a server awaits its first verdict for a virtual service.
+    pub(super) fn is_pending(self, server: ServerId, service: VirtualServiceId) -> bool {
+        let entry = self.checked_service(service);
+        entry.is_some_and(|it| it.is_among(&self.health.pending, server))
+    }
+
     fn share_among(
         self,
         service: VirtualServiceId,

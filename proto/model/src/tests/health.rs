@@ -495,6 +495,21 @@ fn a_new_server_gets_clients_after_its_first_good_checks() {
 }
 
 #[test]
+fn a_reused_port_leads_to_a_new_server_only_once_that_takes_clients() {
+    let is_reused = |state: &State| {
+        let mut rotations = state.availability().rotations();
+        let (.., rotation) = rotations.find(|(id, ..)| *id == SMTP).unwrap();
+        rotation.serving.contains(&NEW)
+    };
+    let mut state = example();
+    config(&mut state, &with_new_server());
+    assert!(!is_reused(&state));
+    verdict(&mut state, NEW, HOST, true);
+    verdict(&mut state, NEW, "smtp", true);
+    assert!(is_reused(&state));
+}
+
+#[test]
 fn an_unchecked_server_is_the_last_resort() {
     let mut state = example();
     config(&mut state, &with_new_server());

@@ -275,6 +275,21 @@ fn a_syn_that_may_be_a_retransmission_from_before_the_failover_is_not_challenged
     assert_eq!(target.server(), Some(ServerId(0)));
 }
 
+#[test]
+fn a_reused_port_leaves_a_dead_server_in_the_first_moment_of_a_takeover() {
+    let mut target = Target::open(QUORUM);
+    target.fail_over();
+    let mut table = nat_table();
+    let mut services = table.services.iter_mut();
+    let service = services.find(|it| it.ports.contains(QUORUM)).unwrap();
+    service.offering.push(ServerId(1));
+    service.serving = vec![ServerId(1)].into();
+    service.share = vec![(ServerId(1), 1)].into();
+    target.rig.install(table);
+    target.send(SYN, 1 << 24, b"");
+    assert_eq!(target.server(), Some(ServerId(1)));
+}
+
 /// A proxy reuses its ports all the time, so its entries never become idle. Its firewall drops the
 /// challenges, so it retransmits each SYN.
 #[test]
