@@ -65,12 +65,7 @@ pub(super) type TokenLine<'a> = Vec<Token<'a>>;
 /// Tokenizes `source`, skipping blank lines and comments. Returns no lines if the file is too
 /// large.
 pub(super) fn lines<'a>(source: &'a str, findings: &mut Findings) -> Vec<TokenLine<'a>> {
-    if source.len() > FILE_BYTES_MAX {
-        let message = format!(
-            "the file has {} bytes; at most {FILE_BYTES_MAX} are read",
-            source.len()
-        );
-        findings.push(Finding::error(Code::FileTooLarge, 0..0, message));
+    if !check_size(source.len(), findings) {
         return Vec::new();
     }
     let mut start = 0;
@@ -85,6 +80,15 @@ pub(super) fn lines<'a>(source: &'a str, findings: &mut Findings) -> Vec<TokenLi
         start += raw.len();
     }
     lines
+}
+
+/// Returns true if a file of this many bytes can be read, and reports it otherwise.
+pub(super) fn check_size(bytes: usize, findings: &mut Findings) -> bool {
+    if bytes > FILE_BYTES_MAX {
+        let message = format!("the file has more than {FILE_BYTES_MAX} bytes");
+        findings.push(Finding::error(Code::FileTooLarge, 0..0, message));
+    }
+    bytes <= FILE_BYTES_MAX
 }
 
 fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> TokenLine<'a> {
@@ -110,14 +114,19 @@ fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> TokenLine<'
     {
         let span = start + at..start + at + control.len_utf8();
         let message = format!("control character U+{:04X}", u32::from(control));
+        let help = match control {
+            '\0' => "if the file is UTF-16 without a byte order mark, save it as UTF-8",
+            _ => "remove it; words are separated by spaces or tabs, lines by line feeds",
+        };
         findings.push(
             Finding::error(Code::ControlCharacter, span, message)
                 .label("not allowed, not even in comments")
-                .help("remove it; words are separated by spaces or tabs, lines by line feeds"),
+                .help(help),
         );
     }
     let mut words = TokenLine::new();
-    let mut rest = text.trim_start_matches(is_blank);
+    // Web pages indent with no-break spaces. Elsewhere, one may be part of a stored value.
+    let mut rest = text.trim_start_matches(|it: char| it.is_whitespace() || is_blank(it));
     while !rest.is_empty() && !rest.starts_with('#') {
         let (word, after) = rest.split_at(word_length(rest));
         words.push(Token {
