@@ -112,6 +112,7 @@ fn set_servers(config: &mut Config, servers: usize) {
             .map(|(n, offers)| AddServer {
                 server: name(n),
                 offers: offers.clone(),
+                is_backup: false,
             })
             .collect();
         let offered: BTreeSet<_> = pool

@@ -403,6 +403,8 @@ fn use_stand_ins(config: &mut Config) -> Vec<String> {
             ..AgentOptions::default()
         };
         (service.check_port, service.tls, service.max_per_client) = (None, None, None);
+        service.check_protocol = None;
+        service.checks.clear();
         service.allow.clear();
         service.ports = service.ports.first().into();
     }
@@ -496,7 +498,7 @@ fn servers_of<'a>(
         let mut lines = pools.flat_map(|pool| &pool.servers);
         let is_offered =
             |line: &conf::AddServer| line.offers.iter().any(|it| it.service == service.name);
-        let is_fallback = service.fallback.as_ref() == Some(&server.name);
+        let is_fallback = service.fallbacks.contains(&server.name);
         lines.any(|line| (is_fallback || line.server == server.name) && is_offered(line))
     };
     config.servers.iter().filter(offers)

@@ -1,6 +1,7 @@
 //! Applies and shows versions of the configuration.
 
 mod effects;
+mod level;
 mod new_version;
 
 use std::collections::BTreeSet;
@@ -10,9 +11,7 @@ use conf::Config;
 use failover::members::{PeerAddr, describe_changes};
 use futures_util::future::join_all;
 use model::command::{Refusal, Response as Outcome};
-use model::health::EventKind;
 use model::ids::ConfigNumber;
-use model::level::Level;
 use model::state::origin::Origin;
 use model::state::{ConfigVersion, Ineligibility, State};
 use proto::admin::v1;
@@ -88,7 +87,8 @@ async fn try_apply(
     let is_after_edit = state.origin(checked_at) == Some(Origin::Edit);
     drop(state);
     check_ipv4(node, &file)?;
-    node.read(|state| check_level(state, &file.config))?;
+    node.read(|state| level::check(state, &file.config))?;
+    warnings.extend(node.read(|state| level::warn_of_masks(state, &file.config)));
     node.read(|state| {
         state.catalog().check_parts(file.resolved())?;
         state.catalog().validate_part_checks(file.resolved())
@@ -303,39 +303,6 @@ fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
          atmd, or use only IPv6 VIPs and servers",
         lacking.join(", ")
     )))
-}
-
-/// Refuses an option at whose log entry an ATM of an older release would stop (ADR-0050).
-fn check_level(state: &State, config: &Config) -> Result<(), Status> {
-    let of_services = config.services.iter().filter_map(|it| {
-        let option = it
-            .waits_for_log
-            .then_some("on-stall=")
-            .or(it.idle_timeout.map(|_| "timeout="))?;
-        Some(format!("`{option}` of service {}", it.name))
-    });
-    let named = config
-        .atm_pool
-        .atms
-        .iter()
-        .filter(|it| it.given_name.is_some());
-    let hosts = config
-        .virtual_hosts
-        .iter()
-        .filter(|it| !it.ports.is_empty());
-    let mut events = config.notify.iter().flat_map(|it| &it.events);
-    let event = events.find(|it| *it == EventKind::Status.as_str());
-    let mut options = of_services
-        .chain(named.map(|it| format!("`name=` of ATM {}", it.host)))
-        .chain(hosts.map(|it| format!("`ports=` of virtual host {}", it.host)))
-        .chain(event.map(|it| format!("`events={it}`")));
-    match options.next().filter(|_| state.level() < Level::SECOND) {
-        None => Ok(()),
-        Some(option) => Err(Status::failed_precondition(format!(
-            "{option} needs format level 2: first upgrade and start every ATM, or leave the option \
-             out"
-        ))),
-    }
 }
 
 /// Warns about configured programs that are not installed on every ATM.

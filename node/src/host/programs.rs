@@ -2,15 +2,16 @@
 //!
 //! Invariant: only this module runs or reads a path from the configuration, and only if atmd.toml
 //! allows it. The check runs in the privileged process, which is the helper if there is one
-//! (ADR-0028).
+//! (ADR-0028). A file of root certificates needs no permission, because the daemon reads it with
+//! its own rights, and shows or sends nothing of it.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use checks::Login;
 use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
+use checks::{Login, Roots};
 use conf::{Config, Program, TrackedCheck, is_built_in_program};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
@@ -82,6 +83,13 @@ impl Programs {
         login.map_err(io::Error::other)
     }
 
+    /// Reads the file that `verify=` names.
+    pub(crate) async fn read_roots(path: &str) -> io::Result<Roots> {
+        let path = PathBuf::from(path);
+        let roots = tokio::task::spawn_blocking(move || Roots::read(&path)).await?;
+        roots.map_err(io::Error::other)
+    }
+
     /// Looks for a process of this host by its name.
     pub(crate) async fn find_process(name: &str) -> io::Result<ProcessState> {
         if helper::exists() {
@@ -110,8 +118,8 @@ impl Programs {
         let programs = calls.into_iter().map(|(Program { path, user }, args)| {
             (path, self.check_program(path, user, args).map(drop))
         });
-        let logins = config.services.iter();
-        let logins = logins.filter_map(|service| service.agent_options.login.as_ref());
+        let lines = config.services.iter().flat_map(conf::Service::check_lines);
+        let logins = lines.filter_map(|line| line.options.login.as_ref());
         let all = programs.chain(logins.map(|path| (path, self.check_login(path))));
         all.filter_map(|(path, checked)| Some(format!("{path}: {}", checked.err()?)))
             .collect()

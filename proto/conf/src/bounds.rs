@@ -26,6 +26,13 @@ pub const FLOATING_PORTS_MAX: usize = 16;
 /// line length limit.
 pub const ALLOWED_NETWORKS_MAX: usize = 256;
 
+/// Maximum number of `AddCheck` lines for one service. Every ATM runs each against each server.
+pub const ADDED_CHECKS_MAX: usize = 16;
+/// Maximum number of servers in `fallback=`. It allows a sorry page on the host of every ATM.
+pub const FALLBACKS_MAX: usize = 8;
+/// Maximum number of services in a sticky group. The servers of each depend on all the others.
+pub const STICKY_GROUP_SERVICES_MAX: usize = 16;
+
 /// Default value for `CheckServerFrequency` and `CheckPortFrequency`, as in HAProxy.
 pub const CHECK_FREQUENCY_DEFAULT: Duration = Duration::from_secs(2);
 /// Default value for `CheckServerTimeout` and `CheckPortTimeout`. It allows for one lost SYN, which

@@ -5,7 +5,9 @@
 //! port 0 or an empty host name. This keeps one mistake from causing follow-up errors. A draft with
 //! errors never leaves this module.
 
+mod add_check;
 mod blocks;
+mod conflicts;
 mod nat;
 mod options;
 mod part;
@@ -20,15 +22,16 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use super::code::Code;
+use super::decode::decode_noting_damage;
 use super::diagnostic::{Diagnostic, Finding, LineIndex, Severity};
 use super::findings::Findings;
 use super::keywords::{BlockKind, Directive, NOTIFY_OPTIONS};
-use super::lex::{FILE_BYTES_MAX, Token};
+use super::lex::{self, FILE_BYTES_MAX, Token};
 use super::parse::{self, ParsedStatement, Tree};
 use super::places::{ConfigPath, SourceMap};
 use super::print::print;
-use super::types::{AtmPool, Config, HostAddr};
-use super::{never_served, references, resolve, values};
+use super::types::{Agent, AtmPool, Config, HostAddr};
+use super::{lookalike, never_served, references, resolve, values};
 use reader::Reader;
 
 /// The result of validating a configuration file.
@@ -48,37 +51,26 @@ pub struct CheckedFile {
 /// [`CheckedFile::check_resolved`] for the rest.
 #[must_use]
 pub fn check(file_name: &str, source: &str) -> CheckedFile {
-    check_after(Findings::default(), file_name, source)
+    check_after(Findings::default(), file_name, (source, false))
 }
 
-/// Like [`check`], but accepts bytes that may not be valid UTF-8. Positions and spans refer to the
-/// result of [`String::from_utf8_lossy`].
+/// Like [`check`], but takes the bytes of a file. Positions and spans refer to the result of
+/// [`decode`](crate::decode).
 #[must_use]
 pub fn check_bytes(file_name: &str, bytes: &[u8]) -> CheckedFile {
     let mut findings = Findings::default();
-    // Avoid copying an oversized file. One byte over the limit is enough to reject it.
-    let bytes = bytes.get(..FILE_BYTES_MAX + 1).unwrap_or(bytes);
-    let mut at = 0;
-    for chunk in bytes.utf8_chunks() {
-        at += chunk.valid().len();
-        if !chunk.invalid().is_empty() {
-            let end = at + char::REPLACEMENT_CHARACTER.len_utf8();
-            let message = format!(
-                "the file is not UTF-8: byte 0x{:02x}",
-                chunk.invalid().first().unwrap_or(&0)
-            );
-            findings.push(
-                Finding::error(Code::InvalidUtf8, at..end, message)
-                    .label("not a character")
-                    .help("save the file as UTF-8; outside of comments only ASCII is needed"),
-            );
-            at = end;
-        }
-    }
-    check_after(findings, file_name, &String::from_utf8_lossy(bytes))
+    // Readers stop one byte after the limit, and the text of those bytes may be within it.
+    let fits = lex::check_size(bytes.len(), &mut findings);
+    let (source, is_damaged) = decode_noting_damage(if fits { bytes } else { &[] });
+    check_after(findings, file_name, (&source, is_damaged))
 }
 
-fn check_after(mut findings: Findings, file_name: &str, source: &str) -> CheckedFile {
+fn check_after(
+    mut findings: Findings,
+    file_name: &str,
+    (source, is_damaged): (&str, bool),
+) -> CheckedFile {
+    lookalike::check(source, is_damaged, &mut findings);
     let tree = parse::parse(source, &mut findings);
     let mut checker = Checker {
         reader: Reader { findings },
@@ -86,6 +78,7 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
         places: SourceMap::default(),
         atm_pool: None,
         declared: BTreeMap::new(),
+        has_service_named_backup: false,
     };
     checker.tree(&tree);
     let Checker {
@@ -190,6 +183,10 @@ fn no_host() -> HostAddr {
     HostAddr::Name(String::new())
 }
 
+fn agent_named(name: &str) -> Agent {
+    Agent::built_in(name).unwrap_or_else(|| Agent::User(name.to_owned()))
+}
+
 /// The kinds of named items. Each kind has its own namespace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NameKind {
@@ -222,6 +219,8 @@ struct Checker<'a> {
     /// The span of the line that opens the `AtmPool` block.
     atm_pool: Option<Range<usize>>,
     declared: BTreeMap<(NameKind, &'a str), Range<usize>>,
+    /// If so, the word `backup` on an `AddServer` line offers that service, as in 0.2.0.
+    has_service_named_backup: bool,
 }
 
 impl<'a> Checker<'a> {
@@ -235,7 +234,10 @@ impl<'a> Checker<'a> {
         }
         self.draft.notify = self.notify_lines(&tree.statements, NOTIFY_OPTIONS);
         let mut nat = None;
-        for block in &tree.blocks {
+        // A service's options depend on the `UserCheck` blocks, and `backup` on the services.
+        let mut blocks = Vec::from_iter(&tree.blocks);
+        blocks.sort_by_key(|block| block.kind);
+        for block in blocks {
             match block.kind {
                 BlockKind::Nat => self.nat(block, &mut nat),
                 BlockKind::UserCheck => self.user_check(block),
@@ -247,6 +249,7 @@ impl<'a> Checker<'a> {
                 BlockKind::Part => self.part(block),
             }
         }
+        self.add_checks(tree);
         for host in &mut self.draft.virtual_hosts {
             if host.atm_pool.is_empty() {
                 host.atm_pool.clone_from(&self.draft.atm_pool.name);

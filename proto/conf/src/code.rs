@@ -37,6 +37,8 @@ codes! {
     InvalidUtf8 = "invalid-utf8",
     /// The file contains a control character other than a tab or a line ending.
     ControlCharacter = "control-character",
+    /// A word has a character that only looks like a space, a quote or a hyphen, or is invisible.
+    MisreadCharacter = "misread-character",
     /// Further problems were found but are not shown.
     TooManyProblems = "too-many-problems",
     /// The first word of a line is not a keyword.
@@ -109,8 +111,8 @@ codes! {
     /// The file has more than [`VIRTUAL_ADDRESSES_MAX`](super::VIRTUAL_ADDRESSES_MAX) VIPs, or more
     /// than [`SOURCE_ADDRESSES_MAX`](super::SOURCE_ADDRESSES_MAX) source addresses.
     TooManyAddresses = "too-many-addresses",
-    /// The file has more than [`TRACKS_MAX`](super::TRACKS_MAX) `Track` lines, or more than
-    /// [`ROUTES_MAX`](super::ROUTES_MAX) `Route` or `Rule` lines.
+    /// The file has more than [`TRACKS_MAX`](super::TRACKS_MAX) `Track` lines, or too many `Route`,
+    /// `Rule` or `AddCheck` lines.
     TooManyLines = "too-many-lines",
     NoAtmPool = "no-atm-pool",
     /// All ATMs are witnesses, so none can forward traffic.
@@ -140,8 +142,11 @@ codes! {
     PortNotPossible = "port-not-possible",
     /// `per-packet` is set on a TCP service, a sticky one, or one that a `nat` server offers.
     PerPacketNotPossible = "per-packet-not-possible",
-    /// A service with `standby=` has a fallback, or its check cannot detect a standby.
+    /// A service with `standby=` has a fallback or a backup, or its check cannot detect a standby.
     StandbyNotPossible = "standby-not-possible",
+    /// The services of a sticky group differ in their servers, `mask=` or `persist=`, or are too
+    /// many.
+    StickyGroupNotPossible = "sticky-group-not-possible",
     /// A virtual host with `active=all` uses a feature that works only with a single forwarding
     /// ATM.
     ActiveAllNotPossible = "active-all-not-possible",
@@ -193,7 +198,10 @@ impl Code {
     pub const fn breaks_service(self) -> bool {
         matches!(
             self,
-            Self::TcpOnlyAgent | Self::TlsNotSpoken | Self::PerPacketNotPossible
+            Self::TcpOnlyAgent
+                | Self::TlsNotSpoken
+                | Self::PerPacketNotPossible
+                | Self::MisreadCharacter
         )
     }
 }

@@ -13,13 +13,21 @@ pub(crate) enum With {
     NoAgent,
     /// The check is `none`, or `connect` without a text.
     SilentAgent,
-    /// The check is `none` or `dnsAgent`.
+    /// The check uses TLS neither by `tls=` nor by its port, or is a custom program.
+    NoTls,
+    /// The check goes to the server's own address, whatever `check=` says.
+    NotAtVip,
+    /// The check is `none`, `dns` or `grpc`.
     AgentWithoutLogin,
     /// The check is `connect`, and its text has no `{password}`.
     ConnectWithoutPassword,
     NotHttp,
     NotConnect,
-    NeitherHttpNorConnect,
+    /// The check is not `http`, `connect` or `dns`.
+    NoComparison,
+    NotDns,
+    NeitherDnsNorGrpc,
+    NotDatabase,
     /// A virtual host or a part with `active=all` offers the service. `config check` refuses these
     /// combinations, and warns of the others.
     ActiveAll,
@@ -34,6 +42,7 @@ pub(crate) const CONFLICTS: &[(&str, With, &str)] = &[
     ("timeout=", With::PerPacket, NO_TRACKING),
     ("persist=", With::NotSticky, "add `sticky`, or remove the option"),
     ("mask=", With::NotSticky, "add `sticky`, or remove the option"),
+    ("sticky-group=", With::NotSticky, "add `sticky`, or remove the option"),
     ("observe=", With::Udp, "only TCP has handshakes; remove the option"),
     ("on-down=reset", With::Udp, "only TCP has resets; remove the option"),
     ("tls=", With::SilentAgent,
@@ -43,11 +52,18 @@ pub(crate) const CONFLICTS: &[(&str, With, &str)] = &[
     ("agent-login=", With::ConnectWithoutPassword,
         "write `{password}` in the text of `send=`, or remove the option"),
     ("agent-path=", With::NotHttp, "only `http` requests a path; remove the option"),
-    ("expect=", With::NeitherHttpNorConnect,
-        "only `http` and `connect` compare the reply with it; remove the option"),
+    ("expect=", With::NoComparison,
+        "only `http`, `connect` and `dns` compare the reply with it; remove the option"),
     ("expect-body=", With::NotHttp, "only `http` receives a body; `connect` takes `expect=`"),
     ("send=", With::NotConnect,
         "only `connect` sends a text; use that check, or remove the option"),
+    ("query=", With::NeitherDnsNorGrpc, "only `dns` and `grpc` ask for a name; remove the option"),
+    ("query-type=", With::NotDns, "only `dns` asks for records; remove the option"),
+    ("database=", With::NotDatabase,
+        "only `postgresql` and `mysql` open a database; remove the option"),
+    ("verify=", With::NoTls, "use a built-in check with `tls=`, or remove the option"),
+    ("check=vip", With::NotAtVip,
+        "this check can only go to the server's own address; remove the option"),
     ("check-port=", With::NoAgent, "nothing is checked; remove the option"),
     ("check=", With::NoAgent, "nothing is checked; remove the option"),
     ("standby=", With::ActiveAll,

@@ -6,14 +6,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
 use super::AddAtm;
+use super::keywords::BACKUP;
 use super::places::{ConfigPath, SourceMap};
-use super::types::{Config, Offer, Server, ServerPool};
+use super::types::{AddServer, Config, Offer, Server, ServerPool};
 
 /// Maximum number of names to list in an error message.
 const NAMES_MAX: usize = 10;
 
 /// A server to add. Each string must be a single token. Omitted settings are copied from `like`,
-/// which defaults to the pool's last server.
+/// which defaults to the pool's last regular server.
 #[derive(Debug, Default)]
 pub struct NewServer {
     pub name: String,
@@ -182,11 +183,14 @@ impl Document {
         if self.config.servers.iter().any(|it| it.name == *name) {
             return Err(format!("there is already a server named {name}"));
         }
-        let last = pools.iter().find_map(|(_, pool)| pool.servers.last());
+        let last = pools.iter().find_map(|(_, pool)| last_regular(pool));
         let model = like.or_else(|| self.find(&last?.server).ok());
         let mut insertions = vec![self.declaration(&server_line(new, model)?)];
         for (at, pool) in pools {
-            let line = format!("AddServer {name} {}", offers(new, like, pool)?.join(" "));
+            let mut line = format!("AddServer {name} {}", offers(new, like, pool)?.join(" "));
+            if entry_of(like, pool).is_some_and(|it| it.is_backup) {
+                line = format!("{line} {BACKUP}");
+            }
             let anchor = self.pool_lines(at, |_| true).max_by_key(|it| it.start);
             insertions.push(match anchor {
                 Some(anchor) => self.after(&anchor, "", &line),
@@ -212,7 +216,8 @@ impl Document {
     /// Fails if one of them is a fallback server.
     pub fn remove(&self, names: &BTreeSet<&str>) -> Result<String, String> {
         for service in &self.config.services {
-            if let Some(name) = service.fallback.as_deref().filter(|it| names.contains(it)) {
+            let mut fallbacks = service.fallbacks.iter();
+            if let Some(name) = fallbacks.find(|it| names.contains(it.as_str())) {
                 return Err(format!(
                     "{name} is the fallback server of {}: change that with `atmctl config edit`",
                     service.name
@@ -332,15 +337,26 @@ fn server_line(new: &NewServer, model: Option<&Server>) -> Result<String, String
     Ok(words.join(" "))
 }
 
+/// Returns the pool's last regular server, or its last backup if it has none.
+fn last_regular(pool: &ServerPool) -> Option<&AddServer> {
+    pool.servers.iter().max_by_key(|it| !it.is_backup)
+}
+
+/// Returns the entry of `like` in `pool`: the regular one, if it has two.
+fn entry_of<'p>(like: Option<&Server>, pool: &'p ServerPool) -> Option<&'p AddServer> {
+    let name = &like?.name;
+    let own = pool.servers.iter().filter(|it| it.server == *name);
+    own.max_by_key(|it| !it.is_backup)
+}
+
 /// Returns the `SERVICE/WEIGHT` words of the new server in `pool`.
 fn offers(
     new: &NewServer,
     like: Option<&Server>,
     pool: &ServerPool,
 ) -> Result<Vec<String>, String> {
-    let mut servers = pool.servers.iter();
-    let chosen = servers.find(|it| like.is_some_and(|like| like.name == it.server));
-    let model = chosen.or(pool.servers.last());
+    let chosen = entry_of(like, pool);
+    let model = chosen.or_else(|| last_regular(pool));
     let copied = model.map_or(&[][..], |it| &it.offers);
     let word = |service: &str| {
         let mut known = copied
@@ -356,7 +372,8 @@ fn offers(
         return Ok(new.services.iter().map(|service| word(service)).collect());
     }
     let set = |offers: &[Offer]| BTreeSet::from_iter(offers.iter().map(|it| it.service.clone()));
-    let are_alike = pool.servers.iter().all(|it| set(&it.offers) == set(copied));
+    let mut regular = pool.servers.iter().filter(|it| !it.is_backup);
+    let are_alike = regular.all(|it| set(&it.offers) == set(copied));
     let name = &pool.name;
     if copied.is_empty() {
         return Err(format!(
@@ -450,6 +467,20 @@ EndVirtualHost
         let added = document(FILE).add(&like).unwrap();
         assert!(added.contains("\tServer c 10.0.0.13 direct\n"), "{added}");
         assert!(added.contains(" AddServer c web/100 ftp/2\n"), "{added}");
+    }
+
+    #[test]
+    fn a_backup_is_the_model_only_if_it_is_named() {
+        let file = FILE.replace("web/50 ftp/2", "web/50 backup");
+        let added = document(&file).add(&new()).unwrap();
+        assert!(added.contains(" AddServer c web/100 ftp/2\n"), "{added}");
+        let like = NewServer {
+            like: Some("b".to_owned()),
+            ..new()
+        };
+        let added = document(&file).add(&like).unwrap();
+        assert!(added.contains(" AddServer c web/50 backup\n"), "{added}");
+        assert_eq!(document(&added).remove(&["c"].into()).unwrap(), file);
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub(super) enum Directive {
     Up,
     Down,
     Service,
+    AddCheck,
     Server,
     AddServer,
     CheckServerFrequency,
@@ -113,7 +114,7 @@ impl BlockKind {
 }
 
 impl Directive {
-    pub(super) const ALL: [Self; 34] = [
+    pub(super) const ALL: [Self; 35] = [
         Self::NetworkMask,
         Self::Notify,
         Self::Subnet,
@@ -123,6 +124,7 @@ impl Directive {
         Self::Up,
         Self::Down,
         Self::Service,
+        Self::AddCheck,
         Self::Server,
         Self::AddServer,
         Self::CheckServerFrequency,
@@ -166,10 +168,11 @@ impl Directive {
             Self::Service => {
                 "Service <name> tcp:<ports>|udp:<ports> <agent>|http|connect|none [sticky] [per-packet] [key=value ...]"
             }
+            Self::AddCheck => "AddCheck <service> tcp:<port>|udp:<port> <agent> [key=value ...]",
             Self::Server => {
                 "Server <name> <host-or-ip> direct|tunnel|nat [port=<port>] [source=<address>] [noping]"
             }
-            Self::AddServer => "AddServer <server> <service>[/<weight>] ...",
+            Self::AddServer => "AddServer <server> <service>[/<weight>] ... [backup]",
             Self::CheckServerFrequency => "CheckServerFrequency <duration>",
             Self::CheckServerTimeout => "CheckServerTimeout <duration>",
             Self::CheckPortFrequency => "CheckPortFrequency <duration>",
@@ -210,7 +213,7 @@ impl Directive {
             Self::NetworkMask | Self::Notify => None,
             Self::Subnet | Self::Gateway | Self::Outbound => Some(BlockKind::Nat),
             Self::Check | Self::Up | Self::Down => Some(BlockKind::UserCheck),
-            Self::Service => Some(BlockKind::Services),
+            Self::Service | Self::AddCheck => Some(BlockKind::Services),
             Self::Server => Some(BlockKind::Servers),
             Self::AddServer
             | Self::CheckServerFrequency
@@ -263,6 +266,7 @@ impl Directive {
                 | Self::Gateway
                 | Self::Outbound
                 | Self::Service
+                | Self::AddCheck
                 | Self::Server
                 | Self::AddServer
                 | Self::AddAtm
@@ -310,6 +314,7 @@ pub fn options() -> impl Iterator<Item = &'static str> {
         .chain(SERVICE_OPTIONS)
         .chain(SERVER_OPTIONS)
         .chain(POOL_OPTIONS)
+        .chain(&[BACKUP])
         .chain(ATM_OPTIONS)
         .chain(TRACK_OPTIONS)
         .chain(TRACK_KINDS.iter().flat_map(|(_, options)| *options))
@@ -328,7 +333,9 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "replication=",
     "persist=",
     "mask=",
+    "sticky-group=",
     "fallback=",
+    "backups=",
     "on-down=",
     "reject=",
     "tls=",
@@ -348,7 +355,28 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "send=",
     "standby=",
     "agent-login=",
+    "query=",
+    "query-type=",
+    "database=",
+    "verify=",
 ];
+/// The options of a `Service` line that also apply to an `AddCheck` line.
+pub(super) const CHECK_OPTIONS: &[&str] = &[
+    "tls=",
+    "check=",
+    "agent-path=",
+    "server-name=",
+    "expect=",
+    "expect-body=",
+    "send=",
+    "agent-login=",
+    "query=",
+    "query-type=",
+    "database=",
+    "verify=",
+];
+/// The flag of an `AddServer` line.
+pub(super) const BACKUP: &str = "backup";
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];
 pub(super) const SERVER_OPTIONS: &[&str] = &["port=", "source=", "noping"];
 pub(super) const ATM_OPTIONS: &[&str] = &["witness", "name="];

@@ -7,18 +7,26 @@
 
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
+mod add_check;
+mod agents;
 mod announce;
+mod backups;
 mod bounds;
 mod check;
+mod check_values;
 mod code;
 mod combinations;
+mod decode;
 mod diagnostic;
 mod document;
 mod event_kind;
 mod findings;
 mod former_defaults;
+mod interfaces;
 mod keywords;
+mod level;
 mod lex;
+mod lookalike;
 mod nat;
 mod never_served;
 mod on_atm;
@@ -45,16 +53,20 @@ mod types;
 mod values;
 mod verify;
 
+pub use add_check::{AddCheck, CheckLine};
 pub use announce::{Announce, Claim};
 pub use bounds::*;
 pub use check::{CheckedFile, check, check_bytes};
 pub use code::Code;
+pub use decode::decode;
 pub use diagnostic::{Diagnostic, Finding, Related, Severity};
 pub use document::{Document, NewServer, some_of};
 pub use event_kind::EventKind;
 pub use former_defaults::keep_former_defaults;
+pub use interfaces::check_interfaces;
 pub use keywords::{keywords, options};
 pub use lex::{FILE_BYTES_MAX, LINE_BYTES_MAX, words};
+pub use lookalike::{Lookalike, lookalikes};
 pub use nat::{Nat, Network6, Outbound};
 pub use part::{AddressRange, Part, ServerNetwork, is_host_address};
 pub use placement::{Active, linked};

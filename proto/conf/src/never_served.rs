@@ -74,7 +74,7 @@ fn find_flaw(service: &Service, reach: &Reach) -> Option<(&'static str, &'static
             "add such a network",
         ));
     }
-    if !reach.has_weight && service.fallback.is_none() {
+    if !reach.has_weight && service.fallbacks.is_empty() {
         return Some((
             "all of its servers have weight 0",
             "give one a higher weight",

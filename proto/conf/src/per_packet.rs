@@ -50,7 +50,7 @@ pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<ConfigPath>
         }
     }
     for (i, service) in config.services.iter().enumerate() {
-        if let Some(fallback) = &service.fallback {
+        for fallback in &service.fallbacks {
             unreachable(fallback, &service.name, ConfigPath::ServiceFallback(i));
         }
     }

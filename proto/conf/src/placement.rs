@@ -86,13 +86,14 @@ impl Config {
         let by_server: BTreeMap<&String, Vec<IpAddr>> = servers
             .map(|it| (&it.name, self.reply_addresses(it.method, it.source)))
             .collect();
-        let fallbacks: BTreeMap<&String, &String> = (self.services.iter())
-            .filter_map(|service| Some((&service.name, service.fallback.as_ref()?)))
+        let fallbacks: BTreeMap<&String, &Vec<String>> = (self.services.iter())
+            .map(|service| (&service.name, &service.fallbacks))
             .collect();
         let by_pool = self.server_pools.iter().map(|pool| {
             let offers = pool.servers.iter().flat_map(|added| &added.offers);
             let spare = offers.filter_map(|offer| fallbacks.get(&offer.service).copied());
-            let names = pool.servers.iter().map(|added| &added.server).chain(spare);
+            let names = pool.servers.iter().map(|added| &added.server);
+            let names = names.chain(spare.flatten());
             let addresses = names.filter_map(|name| by_server.get(name)).flatten();
             (&pool.name, addresses.copied().collect())
         });

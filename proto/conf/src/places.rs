@@ -25,6 +25,16 @@ pub enum ConfigPath {
     ServiceFallback(usize),
     /// A service's `per-packet` flag, by its index in `services`.
     ServicePerPacket(usize),
+    /// A service's `backups=` option, by its index in `services`.
+    ServiceBackups(usize),
+    /// A service's `mask=` option, by its index in `services`.
+    ServiceMask(usize),
+    /// A service's `sticky-group=` option, by its index in `services`.
+    ServiceGroup(usize),
+    /// The check on an `AddCheck` line. Holds the service index and the index into its `checks`.
+    AddedAgent(usize, usize),
+    /// The `tls=` option of an `AddCheck` line, with the same indices.
+    AddedTls(usize, usize),
     /// A server's name, by its index in `servers`.
     Server(usize),
     /// A server's host, by its index in `servers`.
@@ -106,6 +116,16 @@ pub(super) struct ServiceSpans {
     pub(super) tls: Span,
     pub(super) fallback: Span,
     pub(super) per_packet: Span,
+    pub(super) backups: Span,
+    pub(super) mask: Span,
+    pub(super) group: Span,
+    pub(super) checks: Vec<AddCheckSpans>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct AddCheckSpans {
+    pub(super) agent: Span,
+    pub(super) tls: Span,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -161,6 +181,11 @@ impl SourceMap {
             ConfigPath::ServiceTls(i) => Some(&self.services.get(i)?.tls),
             ConfigPath::ServiceFallback(i) => Some(&self.services.get(i)?.fallback),
             ConfigPath::ServicePerPacket(i) => Some(&self.services.get(i)?.per_packet),
+            ConfigPath::ServiceBackups(i) => Some(&self.services.get(i)?.backups),
+            ConfigPath::ServiceMask(i) => Some(&self.services.get(i)?.mask),
+            ConfigPath::ServiceGroup(i) => Some(&self.services.get(i)?.group),
+            ConfigPath::AddedAgent(i, at) => Some(&self.services.get(i)?.checks.get(at)?.agent),
+            ConfigPath::AddedTls(i, at) => Some(&self.services.get(i)?.checks.get(at)?.tls),
             ConfigPath::Server(i) => Some(&self.servers.get(i)?.name),
             ConfigPath::ServerHost(i) => Some(&self.servers.get(i)?.host),
             ConfigPath::ServerMethod(i) => Some(&self.servers.get(i)?.method),

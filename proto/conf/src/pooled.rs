@@ -16,7 +16,7 @@ use super::types::{
 /// configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PooledService {
-    /// The service's settings. Its name is unique within the virtual host. `fallback` is ignored,
+    /// The service's settings. Its name is unique within the virtual host. `fallbacks` is ignored,
     /// `on_down` applies only to a failed ping, and the health check uses only `agent`,
     /// `check_port` and `agent_options.path`.
     pub service: Service,
@@ -99,12 +99,17 @@ impl Service {
             ports,
             agent: Agent::None,
             check_port: None,
+            check_protocol: None,
+            checks: Vec::new(),
             sticky: false,
             scheduler: Scheduler::default(),
             replication: Replication::default(),
             persist: None,
             mask: None,
-            fallback: None,
+            mask6: None,
+            sticky_group: None,
+            fallbacks: Vec::new(),
+            uses_all_backups: false,
             on_down: OnDown::default(),
             max_per_client: None,
             slow_start: None,
@@ -147,8 +152,11 @@ impl Config {
                     service: (*service).clone(),
                     weight,
                 });
-                let offers = offers.collect();
-                AddServer { server, offers }
+                AddServer {
+                    server,
+                    offers: offers.collect(),
+                    is_backup: false,
+                }
             });
             self.server_pools.push(ServerPool {
                 servers: servers.collect(),

@@ -3,6 +3,7 @@
 use std::fmt::{self, Write};
 use std::net::IpAddr;
 
+use super::add_check::AddCheck;
 use super::announce::Announce;
 use super::bounds::{CHECK_FREQUENCY_DEFAULT, CHECK_TIMEOUT_DEFAULT, FALL_DEFAULT, RISE_DEFAULT};
 use super::lex::LINE_BYTES_MAX;
@@ -171,12 +172,17 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         ports,
         agent,
         check_port,
+        check_protocol,
+        checks,
         sticky,
         scheduler,
         replication,
         persist,
         mask,
-        fallback,
+        mask6,
+        sticky_group,
+        fallbacks,
+        uses_all_backups,
         on_down,
         max_per_client,
         allow,
@@ -215,8 +221,17 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     if let Some(mask) = mask {
         write!(text, " mask={mask}")?;
     }
-    if let Some(fallback) = fallback {
-        write!(text, " fallback={fallback}")?;
+    if let Some(mask) = mask.and(*mask6) {
+        write!(text, ",{mask}")?;
+    }
+    if let Some(group) = sticky_group {
+        write!(text, " sticky-group={group}")?;
+    }
+    if !fallbacks.is_empty() {
+        write!(text, " fallback={}", fallbacks.join(","))?;
+    }
+    if *uses_all_backups {
+        write!(text, " backups=all")?;
     }
     if *on_down != OnDown::default() {
         write!(text, " on-down={}", on_down.as_str())?;
@@ -246,9 +261,35 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     if let Some(tls) = tls {
         write!(text, " tls={}", tls.as_str())?;
     }
-    if let Some(port) = check_port {
-        write!(text, " check-port={port}")?;
+    match (check_protocol, check_port) {
+        (Some(protocol), Some(port)) => write!(text, " check-port={}:{port}", protocol.as_str())?,
+        (None, Some(port)) => write!(text, " check-port={port}")?,
+        (_, None) => {}
     }
+    write_agent_options(text, agent_options)?;
+    checks
+        .iter()
+        .try_for_each(|check| write_added_check(text, name, check))
+}
+
+fn write_added_check(text: &mut String, service: &str, check: &AddCheck) -> fmt::Result {
+    let AddCheck {
+        protocol,
+        port,
+        agent,
+        tls,
+        options,
+    } = check;
+    let (protocol, agent) = (protocol.as_str(), agent.name());
+    write!(text, "  AddCheck {service} {protocol}:{port} {agent}")?;
+    if let Some(tls) = tls {
+        write!(text, " tls={}", tls.as_str())?;
+    }
+    write_agent_options(text, options)
+}
+
+/// Ends a line with the options of its check.
+fn write_agent_options(text: &mut String, agent_options: &AgentOptions) -> fmt::Result {
     let AgentOptions {
         path,
         server_name,
@@ -258,6 +299,10 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         standby,
         login,
         at_vip,
+        query,
+        query_type,
+        database,
+        verify,
     } = agent_options;
     if let Some(at_vip) = at_vip {
         let at = if *at_vip { "vip" } else { "server" };
@@ -271,6 +316,10 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         ("expect-body", expect_body),
         ("standby", standby),
         ("agent-login", login),
+        ("query", query),
+        ("query-type", query_type),
+        ("database", database),
+        ("verify", verify),
     ] {
         if let Some(value) = value {
             write!(text, " {option}={value}")?;
@@ -306,11 +355,12 @@ fn write_server_pool(text: &mut String, pool: &ServerPool) -> fmt::Result {
     write_thresholds(text, pool)?;
     for added in &pool.servers {
         let mut line = String::new();
+        let flag = if added.is_backup { " backup" } else { "" };
         for offer in &added.offers {
             let word = format!(" {}/{}", offer.service, offer.weight);
             // Wrap at the line limit. The parser merges `AddServer` lines for the same server.
-            if line.len() + word.len() > LINE_BYTES_MAX {
-                writeln!(text, "{line}")?;
+            if line.len() + word.len() + flag.len() > LINE_BYTES_MAX {
+                writeln!(text, "{line}{flag}")?;
                 line.clear();
             }
             if line.is_empty() {
@@ -318,7 +368,7 @@ fn write_server_pool(text: &mut String, pool: &ServerPool) -> fmt::Result {
             }
             line.push_str(&word);
         }
-        writeln!(text, "{line}")?;
+        writeln!(text, "{line}{flag}")?;
     }
     write_check_times(text, pool)?;
     writeln!(text, "EndServerPool\n")

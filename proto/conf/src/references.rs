@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::agents;
+use super::backups;
 use super::code::Code;
 use super::diagnostic::Finding;
 use super::findings::suggest;
@@ -11,9 +13,7 @@ use super::per_packet;
 use super::places::ConfigPath;
 use super::server_port;
 use super::single_writer;
-use super::types::{
-    AddServer, Agent, CheckTls, Config, ForwardingMethod, HostAddr, Protocol, Service,
-};
+use super::types::{AddServer, Config, ForwardingMethod, HostAddr};
 
 type FindingSink<'r> = dyn FnMut(Finding<ConfigPath>) + 'r;
 
@@ -21,11 +21,6 @@ type FindingSink<'r> = dyn FnMut(Finding<ConfigPath>) + 'r;
 pub(super) fn check(config: &Config, report: &mut FindingSink<'_>) {
     let names = DeclaredNames {
         suggestions_left: Cell::new(SUGGESTIONS_MAX),
-        agents: config
-            .user_checks
-            .iter()
-            .map(|agent| agent.name.as_str())
-            .collect(),
         services: config
             .services
             .iter()
@@ -42,7 +37,7 @@ pub(super) fn check(config: &Config, report: &mut FindingSink<'_>) {
             .map(|pool| pool.name.as_str())
             .collect(),
     };
-    agents(config, &names, report);
+    agents::check(config, &names, report);
     server_pools(config, &names, report);
     virtual_hosts(config, &names, report);
     nat(config, report);
@@ -50,14 +45,14 @@ pub(super) fn check(config: &Config, report: &mut FindingSink<'_>) {
     per_packet::check(config, report);
     server_port::check(config, report);
     single_writer::check(config, report);
+    backups::check(config, report);
     sizes(config, report);
 }
 
-struct DeclaredNames<'c> {
+pub(super) struct DeclaredNames<'c> {
     /// The remaining budget of spelling suggestions. Suggestions are expensive to compute, and a
     /// malicious file can have an unknown name on every line.
     suggestions_left: Cell<usize>,
-    agents: BTreeSet<&'c str>,
     services: BTreeSet<&'c str>,
     servers: BTreeSet<&'c str>,
     pools: BTreeSet<&'c str>,
@@ -67,7 +62,7 @@ struct DeclaredNames<'c> {
 const SUGGESTIONS_MAX: usize = 200;
 
 impl DeclaredNames<'_> {
-    fn suggest<'n>(
+    pub(super) fn suggest<'n>(
         &self,
         word: &str,
         candidates: impl Iterator<Item = &'n str>,
@@ -75,97 +70,6 @@ impl DeclaredNames<'_> {
         let left = self.suggestions_left.get().checked_sub(1)?;
         self.suggestions_left.set(left);
         suggest(word, candidates)
-    }
-}
-
-fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'_>) {
-    let mut used = BTreeSet::new();
-    for (i, service) in config.services.iter().enumerate() {
-        if !names.agents.contains(service.agent.name()) {
-            check_built_in_agent(i, service, report);
-        }
-        let Agent::User(name) = &service.agent else {
-            continue;
-        };
-        used.insert(name.as_str());
-        if names.agents.contains(name.as_str()) || Agent::KNOWN_PROGRAMS.contains(&name.as_str()) {
-            continue;
-        }
-        let built_in = ["http", "connect", "none"];
-        let known = names
-            .agents
-            .iter()
-            .copied()
-            .chain(built_in)
-            .chain(Agent::KNOWN_PROGRAMS);
-        report(
-            Finding::error(
-                Code::UnknownAgent,
-                ConfigPath::ServiceAgent(i),
-                format!("no health check is named `{name}`"),
-            )
-            .help(format!(
-                "add `UserCheck {name}` with the path of the program, or use http, connect or none"
-            ))
-            .did_you_mean(names.suggest(name, known)),
-        );
-    }
-    for (i, agent) in config.user_checks.iter().enumerate() {
-        if !used.contains(agent.name.as_str()) {
-            report(
-                Finding::warning(
-                    Code::AgentNotUsed,
-                    ConfigPath::UserCheck(i),
-                    format!("no service uses the health check `{}`", agent.name),
-                )
-                .help("name it as the third argument of a `Service` line"),
-            );
-        }
-    }
-}
-
-/// Warns if a service's built-in check would always fail, regardless of the server's health.
-///
-/// These are errors only [for a new version](crate::CheckedFile::for_new_version).
-fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_>) {
-    let agent = &service.agent;
-    let options = &service.agent_options;
-    let sends_text = *agent == Agent::Connect && options.send.is_some();
-    if service.protocol == Protocol::Udp && agent.is_tcp_only() && !sends_text {
-        let message = format!(
-            "the health check `{}` supports only TCP, and `{}` is a service over UDP: every check fails",
-            agent.name(),
-            service.name
-        );
-        report(
-            Finding::warning(Code::TcpOnlyAgent, ConfigPath::ServiceAgent(i), message)
-                .help("write `connect` with `send=`, `none`, or a `UserCheck` with a program that knows the service"),
-        );
-        return;
-    }
-    // Skip the checks `none` and plain `connect`, for which `tls=` has already been reported as
-    // having no effect.
-    if *agent == Agent::None || (*agent == Agent::Connect && !options.exchanges_text()) {
-        return;
-    }
-    let built_in_agent = matches!(agent, Agent::Http | Agent::Connect)
-        || Agent::KNOWN_PROGRAMS.contains(&agent.name());
-    let (why, help) = match (service.tls, service.protocol) {
-        (Some(CheckTls::Implicit | CheckTls::StartTls), Protocol::Udp) => {
-            ("there is no TLS over UDP", "remove the option")
-        }
-        (Some(CheckTls::StartTls), Protocol::Tcp) if !agent.has_starttls() => (
-            "its protocol has no STARTTLS command",
-            "write `tls=implicit` to use TLS from the first byte",
-        ),
-        (Some(_) | None, _) => return,
-    };
-    if built_in_agent {
-        let message = format!(
-            "`tls=` with the health check `{}`: {why}, and every check fails",
-            agent.name()
-        );
-        report(Finding::warning(Code::TlsNotSpoken, ConfigPath::ServiceTls(i), message).help(help));
     }
 }
 
@@ -249,10 +153,10 @@ fn fallbacks<'c>(
     used: &mut BTreeSet<&'c str>,
     report: &mut FindingSink<'_>,
 ) {
-    for (i, service) in config.services.iter().enumerate() {
-        let Some(fallback) = service.fallback.as_deref() else {
-            continue;
-        };
+    let services = config.services.iter().enumerate();
+    let all = services.flat_map(|(i, it)| it.fallbacks.iter().map(move |name| (i, it, name)));
+    for (i, service, fallback) in all {
+        let fallback = fallback.as_str();
         used.insert(fallback);
         if !names.servers.contains(fallback) {
             let message = format!("no server is named `{fallback}`");

@@ -7,6 +7,7 @@ mod on_atms;
 mod parts;
 mod placement;
 mod sources;
+mod sticky;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,6 +85,7 @@ pub(super) fn check_addresses(config: &Config, hosts: &Hosts, report: &mut Probl
             families(&view, h, report);
         }
         offers(&view, report);
+        sticky::check(&view, report);
         placement::check(&view, hosts, report);
     }
 }

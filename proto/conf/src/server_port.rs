@@ -48,7 +48,7 @@ pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<ConfigPath>
         }
     }
     for (i, service) in config.services.iter().enumerate() {
-        if let Some(fallback) = &service.fallback {
+        for fallback in &service.fallbacks {
             check_offer(fallback, &service.name, ConfigPath::ServiceFallback(i));
         }
     }

@@ -4,7 +4,7 @@ use super::code::Code;
 use super::diagnostic::Finding;
 use super::places::ConfigPath;
 use super::text::text_bytes;
-use super::types::{Agent, Config, Service, is_built_in_program};
+use super::types::{Agent, AgentOptions, Config, Service};
 
 /// Reports the services in which a server other than the primary could get connections.
 pub(super) fn check(config: &Config, report: &mut dyn FnMut(Finding<ConfigPath>)) {
@@ -20,7 +20,7 @@ pub(super) fn check(config: &Config, report: &mut dyn FnMut(Finding<ConfigPath>)
         if let Some((why, help)) = check_flaw(config, service) {
             refuse(ConfigPath::ServiceAgent(i), why, help);
         }
-        if service.fallback.is_some() {
+        if !service.fallbacks.is_empty() {
             let why = "its fallback server would be a second writer";
             refuse(ConfigPath::ServiceFallback(i), why, "remove `fallback=`");
         }
@@ -29,13 +29,17 @@ pub(super) fn check(config: &Config, report: &mut dyn FnMut(Finding<ConfigPath>)
 
 /// Returns why the service's check would mistake a standby for the primary, and a suggested fix.
 fn check_flaw(config: &Config, service: &Service) -> Option<(&'static str, &'static str)> {
-    if !reads_text(config, &service.agent) {
-        return Some((
-            "this check does not search a reply for a text",
-            "use `connect`, `http`, or a `UserCheck` with your own program",
-        ));
-    }
     let options = &service.agent_options;
+    match config.built_in_name(&service.agent) {
+        None | Some("connect" | "http" | "httpAgent") => {}
+        Some("postgresql" | "mysql") => return database_flaw(options),
+        Some(_) => {
+            return Some((
+                "this check does not search a reply for a text",
+                "use `connect`, `http`, `postgresql`, `mysql`, or a `UserCheck` with your own program",
+            ));
+        }
+    }
     let expected = match service.agent == Agent::Connect {
         true => &options.expect,
         false => &options.expect_body,
@@ -54,14 +58,17 @@ fn check_flaw(config: &Config, service: &Service) -> Option<(&'static str, &'sta
     ))
 }
 
-fn reads_text(config: &Config, agent: &Agent) -> bool {
-    let Agent::User(name) = agent else {
-        return *agent != Agent::None;
-    };
-    match config.user_checks.iter().find(|check| check.name == *name) {
-        Some(own) => {
-            !is_built_in_program(&own.check.path) || own.check.path.ends_with("/httpAgent")
-        }
-        None => name == "httpAgent" || !Agent::KNOWN_PROGRAMS.contains(&name.as_str()),
+/// Like [`check_flaw`], for a check that asks a database whether it is read-only.
+fn database_flaw(options: &AgentOptions) -> Option<(&'static str, &'static str)> {
+    let standby = options.standby.as_deref()?;
+    if !standby.eq_ignore_ascii_case("read-only") {
+        return Some((
+            "this check does not search a reply for a text",
+            "write `standby=read-only`",
+        ));
     }
+    options.login.is_none().then_some((
+        "the check must log in to learn the role",
+        "add `agent-login=` with an account that may connect",
+    ))
 }

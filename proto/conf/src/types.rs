@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::add_check::AddCheck;
 use super::announce::Announce;
 use super::bounds;
 use super::nat::Nat;
@@ -188,7 +189,8 @@ pub enum Agent {
     Connect,
     /// Performs no check, so the service is always considered up.
     None,
-    /// The name of a `UserCheck` block, or one of the [`KNOWN_PROGRAMS`](Self::KNOWN_PROGRAMS).
+    /// The name of a `UserCheck` block, or else one of the
+    /// [`KNOWN_PROGRAMS`](Self::KNOWN_PROGRAMS) or [`PLAIN_NAMES`](Self::PLAIN_NAMES).
     User(String),
 }
 
@@ -205,6 +207,21 @@ impl Agent {
         "ldapAgent",
     ];
 
+    /// The other checks that need no `UserCheck` block, each with its canonical name. These are no
+    /// programs, because `/usr/bin/ftp` and `/usr/bin/mysql` are something else.
+    pub const PLAIN_NAMES: [(&'static str, &'static str); 10] = [
+        ("smtp", "smtpAgent"),
+        ("pop3", "popAgent"),
+        ("imap", "imapAgent"),
+        ("ftp", "ftpAgent"),
+        ("nntp", "nntpAgent"),
+        ("dns", DNS_AGENT),
+        ("ldap", "ldapAgent"),
+        ("postgresql", "postgresql"),
+        ("mysql", "mysql"),
+        ("grpc", "grpc"),
+    ];
+
     /// Looks up `http`, `connect` or `none`, ignoring case.
     #[must_use]
     pub fn built_in(name: &str) -> Option<Self> {
@@ -218,9 +235,9 @@ impl Agent {
     #[must_use]
     pub fn is_tcp_only(&self) -> bool {
         match self {
-            Self::Http | Self::Connect => true,
-            Self::None => false,
-            Self::User(name) => name != DNS_AGENT && is_known_program(name),
+            Self::Http => true,
+            Self::Connect | Self::None => false,
+            Self::User(_) => self.is_known() && self.canonical_name() != DNS_AGENT,
         }
     }
 
@@ -230,10 +247,34 @@ impl Agent {
     pub fn has_starttls(&self) -> bool {
         match self {
             Self::Http | Self::Connect | Self::None => false,
-            Self::User(name) => {
-                !["httpAgent", DNS_AGENT].contains(&name.as_str()) && is_known_program(name)
+            Self::User(_) => {
+                self.is_known()
+                    && !["httpAgent", DNS_AGENT, "grpc"].contains(&self.canonical_name())
             }
         }
+    }
+
+    /// Returns true if the check needs no `UserCheck` block.
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        match self {
+            Self::Http | Self::Connect | Self::None => true,
+            Self::User(name) => is_known_program(name) || self.has_plain_name(),
+        }
+    }
+
+    /// Returns true if the name is one of the [`PLAIN_NAMES`](Self::PLAIN_NAMES).
+    #[must_use]
+    pub fn has_plain_name(&self) -> bool {
+        Self::PLAIN_NAMES.iter().any(|it| it.0 == self.name())
+    }
+
+    /// Returns the same name for both spellings of a built-in check, such as `smtpAgent` for
+    /// `smtp`. The result does not apply if a `UserCheck` overrides the name.
+    #[must_use]
+    pub fn canonical_name(&self) -> &str {
+        let found = Self::PLAIN_NAMES.iter().find(|it| it.0 == self.name());
+        found.map_or(self.name(), |it| it.1)
     }
 
     /// Returns the check's name in the configuration file.
@@ -266,11 +307,31 @@ pub fn is_built_in_program(path: &str) -> bool {
 }
 
 impl Config {
+    /// Returns the `UserCheck` block that defines or overrides `agent`.
+    #[must_use]
+    pub fn user_check(&self, agent: &Agent) -> Option<&UserCheck> {
+        self.user_checks.iter().find(|it| it.name == agent.name())
+    }
+
+    /// Returns the canonical name of the built-in check that runs for `agent`, or `None` if a
+    /// custom program does.
+    #[must_use]
+    pub fn built_in_name<'a>(&'a self, agent: &'a Agent) -> Option<&'a str> {
+        let Some(own) = self.user_check(agent) else {
+            return agent.is_known().then(|| agent.canonical_name());
+        };
+        let path = &own.check.path;
+        path.rsplit('/')
+            .next()
+            .filter(|_| is_built_in_program(path))
+    }
+
     /// Returns true if health checks of `service` go to its VIPs, and false if they go to each
     /// server's own address.
     ///
     /// Without `check=`, built-in checks use the VIPs. Custom programs get the server's own
-    /// address, since they may rely on it to identify the server.
+    /// address, since they may rely on it to identify the server. So does a check over the other
+    /// protocol, which a server need not admit at the VIP.
     #[must_use]
     pub fn is_checked_at_vips(&self, service: &Service) -> bool {
         let is_built_in = || match &service.agent {
@@ -281,7 +342,7 @@ impl Config {
             }
         };
         let at_vip = service.agent_options.at_vip;
-        at_vip.unwrap_or_else(is_built_in)
+        at_vip.unwrap_or_else(is_built_in) && service.checked_protocol() == service.protocol
     }
 
     /// Returns the sorted paths of the `UserCheck`, `Notify`, `Claim` and `Track` programs that
@@ -503,6 +564,10 @@ pub struct Service {
     pub agent: Agent,
     /// `check-port=`: the port to health-check, which need not be one of the service's ports.
     pub check_port: Option<u16>,
+    /// The protocol in `check-port=`, as in `udp:53`. Defaults to the service's.
+    pub check_protocol: Option<Protocol>,
+    /// The `AddCheck` lines, in file order. A server must pass all of them.
+    pub checks: Vec<AddCheck>,
     /// `sticky`: a client's new connections go to the same server as its previous connection.
     pub sticky: bool,
     pub scheduler: Scheduler,
@@ -510,11 +575,18 @@ pub struct Service {
     /// `persist=`: how long a sticky client keeps its server after its last connection. Defaults to
     /// 300 s.
     pub persist: Option<Duration>,
-    /// `mask=`: the prefix length that groups clients for stickiness. Defaults to the whole
-    /// address.
+    /// The first or only prefix length of `mask=`, which groups clients for stickiness. By itself,
+    /// a length up to 32 is for IPv4, and a greater one for IPv6.
     pub mask: Option<u8>,
-    /// `fallback=`: the server that takes new connections when no regular server is available.
-    pub fallback: Option<String>,
+    /// The second prefix length of `mask=`, which is for IPv6.
+    pub mask6: Option<u8>,
+    /// `sticky-group=`: the sticky services of one name share their clients at each VIP.
+    pub sticky_group: Option<String>,
+    /// `fallback=`: the sorry servers. The first with an open port takes new connections while no
+    /// other server can.
+    pub fallbacks: Vec<String>,
+    /// `backups=all`: all backup servers stand in together, and not only the first.
+    pub uses_all_backups: bool,
     pub on_down: OnDown,
     /// `max-per-client=`: the maximum number of live connections per client address.
     pub max_per_client: Option<u32>,
@@ -547,8 +619,8 @@ pub struct AgentOptions {
     pub path: Option<String>,
     /// `server-name=`: the host name for TLS SNI and the HTTP `Host` header.
     pub server_name: Option<String>,
-    /// `expect=`: with `connect`, the text that a healthy reply contains. Otherwise the HTTP status
-    /// codes that count as healthy, such as `2xx,401`.
+    /// `expect=`: with `connect` and `dns`, the text that a healthy reply contains. Otherwise the
+    /// HTTP status codes that count as healthy, such as `2xx,401`.
     pub expect: Option<String>,
     /// `expect-body=`: the text that the body of a healthy HTTP response contains.
     pub expect_body: Option<String>,
@@ -563,6 +635,14 @@ pub struct AgentOptions {
     /// `check=`: true to check servers at the VIPs, using their forwarding method, or false to
     /// check their own addresses. See [`Config::is_checked_at_vips`] for the default.
     pub at_vip: Option<bool>,
+    /// `query=`: the name that `dns` looks up, or the service whose health `grpc` asks for.
+    pub query: Option<String>,
+    /// `query-type=`: the type of the records that `dns` asks for, in upper case.
+    pub query_type: Option<String>,
+    /// `database=`: the database to which `postgresql` or `mysql` connects.
+    pub database: Option<String>,
+    /// `verify=`: `system`, or the path of a file with the roots of the server's certificate.
+    pub verify: Option<String>,
 }
 
 impl AgentOptions {
@@ -581,6 +661,12 @@ impl Service {
     #[must_use]
     pub const fn is_single_writer(&self) -> bool {
         self.agent_options.standby.is_some()
+    }
+
+    /// Returns the protocol of the service's own check.
+    #[must_use]
+    pub fn checked_protocol(&self) -> Protocol {
+        self.check_protocol.unwrap_or(self.protocol)
     }
 
     /// Returns the port to health-check. In order of precedence: `check-port=`, `server_port` (the
@@ -653,11 +739,14 @@ pub struct Offer {
     pub weight: u16,
 }
 
-/// A line of the form `AddServer <server> <service>/<weight> ...`.
+/// A line of the form `AddServer <server> <service>/<weight> ... [backup]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddServer {
     pub server: String,
     pub offers: Vec<Offer>,
+    /// `backup`: the server takes new connections only while no regular server can. A pool has two
+    /// entries for a server that is a backup for only some of its services.
+    pub is_backup: bool,
 }
 
 /// A `ServerPool` block: a group of servers that share health check settings.

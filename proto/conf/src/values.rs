@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::bounds::{ALLOWED_NETWORKS_MAX, PORT_RANGES_MAX};
+use super::bounds::{ALLOWED_NETWORKS_MAX, FALLBACKS_MAX, PORT_RANGES_MAX};
 use super::code::Code;
 use super::ports::Ports;
 use super::prefix::Prefix;
@@ -457,24 +457,31 @@ pub(super) fn allowed_networks(word: &str) -> Result<Vec<Prefix>, ValueError> {
     Ok(networks.into_iter().collect())
 }
 
-/// Parses `mask=`, the prefix length that groups sticky clients.
-pub(super) fn client_mask(word: &str) -> Result<u8, ValueError> {
-    let length = match word.parse::<Ipv4Addr>() {
-        Ok(_) => mask(word).ok().map(|mask| mask.0),
-        Err(_) => digits(word.strip_prefix('/').unwrap_or(word))
-            .and_then(|length| u8::try_from(length).ok()),
+/// Parses `mask=`: one prefix length, or one for IPv4 and one for IPv6.
+pub(super) fn client_masks(word: &str) -> Result<(u8, Option<u8>), ValueError> {
+    let length = |word: &str, longest: u8| {
+        let length = mask(word).map(|it| it.0).or_else(|_| prefix6(word));
+        length.ok().filter(|it| (1..=longest).contains(it))
     };
-    length
-        .filter(|length| (1..=128).contains(length))
-        .ok_or_else(|| {
-            let help =
-                "a prefix length from 1 to 128 as in `mask=24`; IPv4 addresses use at most 32 bits";
-            ValueError::new(
-                Code::BadOptionValue,
-                format!("`{word}` is not a valid value of `mask=`"),
-                help,
-            )
-        })
+    let lengths = match word.split_once(',') {
+        None => length(word, 128).map(|only| (only, None)),
+        Some((_, v6)) if v6.contains('.') => None,
+        Some((v4, v6)) => length(v4, 32).zip(length(v6, 128).map(Some)),
+    };
+    let help = "a prefix length for IPv4 from 1 to 32, and one for IPv6 from 1 to 128, as in \
+                `mask=24,64`; to send all clients to one server, mark the others as `backup`";
+    lengths.ok_or_else(|| bad_value(word, "mask=", help))
+}
+
+/// Parses `fallback=`, a comma-separated list of servers.
+pub(super) fn fallbacks(word: &str) -> Result<Vec<String>, ValueError> {
+    let names = Vec::from_iter(word.split(',').map(str::to_owned));
+    let distinct = BTreeSet::from_iter(names.iter().filter(|it| !it.is_empty()));
+    if names.len() > FALLBACKS_MAX || distinct.len() < names.len() {
+        let help = format!("up to {FALLBACKS_MAX} servers, each once, with commas between them");
+        return Err(bad_value(word, "fallback=", &help));
+    }
+    Ok(names)
 }
 
 /// Validates the path of an HTTP request (RFC 9112 §3.2.1).
@@ -528,7 +535,7 @@ pub(super) fn statuses(word: &str) -> Result<(), ValueError> {
         .ok_or_else(|| bad_value(word, "expect=", help))
 }
 
-fn bad_value(word: &str, option: &str, help: &str) -> ValueError {
+pub(super) fn bad_value(word: &str, option: &str, help: &str) -> ValueError {
     let message = format!("`{word}` is not a valid value of `{option}`");
     ValueError::new(Code::BadOptionValue, message, help)
 }
@@ -619,13 +626,22 @@ mod tests {
             assert_eq!(mask(word).unwrap_err().code, Code::BadMask, "{word}");
         }
         for (word, length) in [
-            ("24", Some(24)),
-            ("/64", Some(64)),
-            ("255.255.0.0", Some(16)),
+            ("24", Some((24, None))),
+            ("/64", Some((64, None))),
+            ("255.255.0.0", Some((16, None))),
+            ("255.255.255.0,/48", Some((24, Some(48)))),
+            ("32,24", Some((32, Some(24)))),
+            ("64,24", None),
+            ("24,", None),
+            (",64", None),
+            ("24,0", None),
+            ("24,255.0.0.0", None),
+            ("24,64,64", None),
+            ("0.0.0.0", None),
             ("0", None),
             ("129", None),
         ] {
-            assert_eq!(client_mask(word).ok(), length, "{word}");
+            assert_eq!(client_masks(word).ok(), length, "{word}");
         }
     }
 

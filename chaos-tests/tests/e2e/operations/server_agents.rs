@@ -333,7 +333,7 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     let (host, text) = ("serv3", patient_configuration(3, 3).unwrap());
     let mut config = read_configuration("generated", &text).unwrap();
     for service in config.services.iter_mut().filter(|s| s.name == "lines") {
-        service.fallback = Some(host.to_owned());
+        service.fallbacks = vec![host.to_owned()];
     }
     for pool in &mut config.server_pools {
         pool.servers.retain(|added| added.server != host);

@@ -68,7 +68,7 @@ fn start_from(spec: Spec) -> Option<TestCluster> {
     for service in &mut config.services {
         if service.name == LINES {
             service.agent = Agent::User("mine".to_owned());
-            service.fallback = Some("serv3".to_owned());
+            service.fallbacks = vec!["serv3".to_owned()];
             // The tests need round robin, but the default scheduler uses hashing while the log
             // is slow.
             service.scheduler = Scheduler::Wrr;

@@ -5,11 +5,11 @@ use std::ops::Range;
 use super::super::bounds::{
     NUM_CONNECTIONS_MAX, PERSIST_MAX, PERSIST_MIN, SLOW_START_MAX, SLOW_START_MIN,
 };
+use super::super::check_values;
 use super::super::code::Code;
-use super::super::combinations::{CONFLICTS, With};
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
-use super::super::keywords::{Directive, PROGRAM_OPTIONS, SERVER_OPTIONS, SERVICE_OPTIONS};
+use super::super::keywords::{BACKUP, Directive, PROGRAM_OPTIONS, SERVER_OPTIONS, SERVICE_OPTIONS};
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::places::{ServerSpans, ServiceSpans};
@@ -20,6 +20,7 @@ use super::super::types::{
     Scheduler, Server, Service, UserCheck, is_built_in_program,
 };
 use super::super::values::{self, ValueError};
+use super::conflicts::Checked;
 use super::options::listed;
 use super::{Checker, NameKind, Singles};
 use crate::bounds::{IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN};
@@ -171,7 +172,8 @@ impl<'a> Checker<'a> {
 
     pub(super) fn services(&mut self, block: &ParsedBlock<'a>) {
         self.reader.no_block_argument(block);
-        for statement in &block.statements {
+        let lines = block.statements.iter();
+        for statement in lines.filter(|it| it.directive == Directive::Service) {
             self.service(statement);
         }
     }
@@ -196,7 +198,8 @@ impl<'a> Checker<'a> {
         let persist = self.reader.value(&options, "persist=", |text| {
             values::duration("persist=", text, PERSIST_MIN..=PERSIST_MAX)
         });
-        let mask = self.reader.value(&options, "mask=", values::client_mask);
+        let masks = self.reader.value(&options, "mask=", values::client_masks);
+        let sticky_group = self.reader.value(&options, "sticky-group=", values::name);
         let on_down = self.reader.choice("on-down=", &options, &OnDown::NAMES);
         let tls = self.reader.chosen("tls=", &options, &CheckTls::NAMES);
         let silent = self.reader.silent(&options);
@@ -216,12 +219,15 @@ impl<'a> Checker<'a> {
         let waits_for_log = self.reader.chosen("on-stall=", &options, &on_stall) == Some(true);
         let observe = [("layer4", true), ("none", false)];
         let passive_checks = self.reader.chosen("observe=", &options, &observe) != Some(false);
-        let fallback = options.get("fallback=").copied();
-        let check_port = self.reader.value(&options, "check-port=", values::port);
-        let agent = agent_word.map_or(Agent::None, |word| {
-            Agent::built_in(word.text).unwrap_or_else(|| Agent::User(word.text.to_owned()))
-        });
-        let agent_options = self.reader.agent_options(&agent, &options);
+        let fallbacks = self.reader.value(&options, "fallback=", values::fallbacks);
+        let backups = [("first", false), ("all", true)];
+        let uses_all_backups = self.reader.choice("backups=", &options, &backups);
+        let check_port = self
+            .reader
+            .value(&options, "check-port=", check_values::check_port);
+        let agent = agent_word.map_or(Agent::None, |word| super::agent_named(word.text));
+        let built_in = self.draft.built_in_name(&agent);
+        let agent_options = self.reader.agent_options(built_in, &options);
         let (protocol, ports) = ports
             .and_then(|word| self.protocol_and_ports(word))
             .unwrap_or((Protocol::Tcp, Ports::default()));
@@ -230,69 +236,37 @@ impl<'a> Checker<'a> {
             return;
         }
         let agent_span = agent_word.map_or(name.span(), Token::span);
+        let span_of = |option: &str| options.get(option).unwrap_or(&name).span();
         self.places.services.push(ServiceSpans {
             name: name.span(),
             agent: agent_span,
-            tls: options.get("tls=").unwrap_or(&name).span(),
-            fallback: fallback.unwrap_or(name).span(),
-            per_packet: options.get("per-packet").unwrap_or(&name).span(),
+            tls: span_of("tls="),
+            fallback: span_of("fallback="),
+            per_packet: span_of("per-packet"),
+            backups: span_of("backups="),
+            mask: span_of("mask="),
+            group: span_of("sticky-group="),
+            checks: Vec::new(),
         });
-        let is_connect = agent == Agent::Connect;
-        let sends_nothing = agent == Agent::None || (is_connect && !agent_options.exchanges_text());
-        let send = agent_options.send.as_deref();
-        let sends_password = send.is_some_and(|text| text.contains("{password}"));
-        let is_http = match &agent {
-            Agent::Http => true,
-            Agent::User(name) => name == "httpAgent",
-            Agent::Connect | Agent::None => false,
-        };
-        let of_agent = || format!("with the health check `{}`", agent.name());
-        for &(option, with, help) in CONFLICTS {
-            let value = match option {
-                "on-down=reset" => options.get("on-down=").filter(|_| on_down == OnDown::Reset),
-                _ => options.get(option),
-            };
-            let Some(value) = value else { continue };
-            let on = |what| format!("on a service {what}");
-            let circumstance = match with {
-                With::PerPacket => per_packet.then(|| on("that is `per-packet`")),
-                With::NotSticky => (!sticky).then(|| on("that is not sticky")),
-                With::Udp => (protocol == Protocol::Udp).then(|| on("over UDP")),
-                With::NoAgent => (agent == Agent::None).then(of_agent),
-                With::SilentAgent => sends_nothing.then(of_agent),
-                With::AgentWithoutLogin => {
-                    ["none", "dnsAgent"].contains(&agent.name()).then(of_agent)
-                }
-                With::ConnectWithoutPassword => (is_connect && !sends_password).then(of_agent),
-                With::NotHttp => (!is_http).then(of_agent),
-                With::NotConnect => (!is_connect).then(of_agent),
-                With::NeitherHttpNorConnect => (!is_http && !is_connect).then(of_agent),
-                // The virtual hosts are known only later.
-                With::ActiveAll => None,
-            };
-            if let Some(circumstance) = circumstance {
-                let message = format!("`{option}` has no effect {circumstance}");
-                let code = match (option, with) {
-                    ("sticky", With::PerPacket) => Code::PerPacketNotPossible,
-                    _ => Code::OptionWithoutEffect,
-                };
-                let finding = Finding::warning(code, value.span(), message);
-                self.reader.findings.push(finding.help(help));
-            }
-        }
+        self.has_service_named_backup |= name.text.eq_ignore_ascii_case(BACKUP);
         let name = name.text.to_owned();
-        self.draft.services.push(Service {
+        let service = Service {
             name,
             protocol,
             ports,
             agent,
-            check_port,
+            check_port: check_port.map(|(_, port)| port),
+            check_protocol: check_port.and_then(|(protocol, _)| protocol),
+            checks: Vec::new(),
             sticky,
             scheduler,
             replication,
             persist,
-            mask,
-            fallback: fallback.map(|word| word.text.to_owned()),
+            mask: masks.map(|(first, _)| first),
+            mask6: masks.and_then(|(_, second)| second),
+            sticky_group,
+            fallbacks: fallbacks.unwrap_or_default(),
+            uses_all_backups,
             on_down,
             max_per_client,
             allow: allow.unwrap_or_default(),
@@ -304,7 +278,14 @@ impl<'a> Checker<'a> {
             tls,
             per_packet,
             agent_options,
-        });
+        };
+        let checked = Checked {
+            line: service.own_check(),
+            ports: service.ports.with(&service.checked_port(None).into()),
+            may_use_vip: service.checked_protocol() == protocol,
+        };
+        self.warn_of_conflicts(&service, &checked, &options);
+        self.draft.services.push(service);
     }
 
     fn protocol_and_ports(&mut self, word: Token<'a>) -> Option<(Protocol, Ports)> {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::super::bounds::RISE_FALL_MAX;
+use super::super::check_values::{self, QUERY_TYPES};
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
 use super::super::lex::Token;
 use super::super::text;
-use super::super::types::{Agent, AgentOptions};
+use super::super::types::AgentOptions;
 use super::super::values::{self, ValueError};
 use super::Reader;
 
@@ -149,12 +150,15 @@ impl<'a> Reader {
         None
     }
 
+    /// `built_in` is the check's [canonical name](crate::Config::built_in_name).
     pub(super) fn agent_options(
         &mut self,
-        agent: &Agent,
+        built_in: Option<&str>,
         options: &LineOptions<'a>,
     ) -> AgentOptions {
         let at_vip = self.chosen("check=", options, &[("server", false), ("vip", true)]);
+        let query_type = self.chosen("query-type=", options, &QUERY_TYPES.map(|it| (it, it)));
+        let verify = self.value(options, "verify=", check_values::roots);
         let mut given = |option: &str, check: fn(&str) -> Result<(), ValueError>| {
             let word = *options.get(option)?;
             let checked = check(word.text).map(|()| word.text.to_owned());
@@ -163,15 +167,22 @@ impl<'a> Reader {
         AgentOptions {
             path: given("agent-path=", values::http_path),
             server_name: given("server-name=", values::server_name),
-            expect: match agent {
-                Agent::Connect => given("expect=", text::validate),
-                Agent::Http | Agent::None | Agent::User(_) => given("expect=", values::statuses),
+            expect: match built_in {
+                Some("connect" | "dnsAgent") => given("expect=", text::validate),
+                Some(_) | None => given("expect=", values::statuses),
             },
             expect_body: given("expect-body=", text::validate),
             send: given("send=", text::validate),
             standby: given("standby=", text::validate),
             login: given("agent-login=", values::login),
             at_vip,
+            query: match built_in {
+                Some("dnsAgent") => given("query=", check_values::dns_name),
+                Some(_) | None => given("query=", check_values::grpc_service),
+            },
+            query_type: query_type.map(str::to_owned),
+            database: given("database=", check_values::database),
+            verify,
         }
     }
 }

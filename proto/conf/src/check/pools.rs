@@ -12,7 +12,7 @@ use super::super::bounds::{
 };
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
-use super::super::keywords::{ATM_OPTIONS, Directive, POOL_OPTIONS};
+use super::super::keywords::{ATM_OPTIONS, BACKUP, Directive, POOL_OPTIONS};
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::places::{AddServerSpans, PoolSpans};
@@ -26,8 +26,8 @@ use super::{Checker, NameKind, Singles};
 struct PoolBuilder<'a> {
     pool: ServerPool,
     places: PoolSpans,
-    /// Maps each server's name to its index in the pool.
-    servers: BTreeMap<&'a str, usize>,
+    /// Maps each server's name, and whether it is a backup, to its index in the pool.
+    servers: BTreeMap<(&'a str, bool), usize>,
     /// The span of each `<service>/<weight>` token, keyed by server name and service name.
     offers: BTreeMap<(&'a str, &'a str), Range<usize>>,
 }
@@ -134,21 +134,30 @@ impl<'a> Checker<'a> {
 
     /// Adds an `AddServer` line to the pool. Several lines for the same server are merged.
     fn add_server(&mut self, statement: &ParsedStatement<'a>, builder: &mut PoolBuilder<'a>) {
-        self.reader.count(statement, 2, usize::MAX);
-        let Some((server, offers)) = statement.arguments.split_first() else {
-            return;
+        let Some((server, words)) = statement.arguments.split_first() else {
+            return self.reader.count(statement, 2, usize::MAX);
         };
-        let index = *builder.servers.entry(server.text).or_insert_with(|| {
-            builder.pool.servers.push(AddServer {
-                server: server.text.to_owned(),
-                offers: Vec::new(),
+        let is_flag = |word: &&Token<'_>| {
+            word.text.eq_ignore_ascii_case(BACKUP) && !self.has_service_named_backup
+        };
+        let (flags, offers): (Vec<&Token<'a>>, Vec<_>) = words.iter().partition(is_flag);
+        self.reader.count(statement, 2 + flags.len(), usize::MAX);
+        let is_backup = !flags.is_empty();
+        let index = *builder
+            .servers
+            .entry((server.text, is_backup))
+            .or_insert_with(|| {
+                builder.pool.servers.push(AddServer {
+                    server: server.text.to_owned(),
+                    offers: Vec::new(),
+                    is_backup,
+                });
+                builder.places.servers.push(AddServerSpans {
+                    server: server.span(),
+                    offers: Vec::new(),
+                });
+                builder.pool.servers.len() - 1
             });
-            builder.places.servers.push(AddServerSpans {
-                server: server.span(),
-                offers: Vec::new(),
-            });
-            builder.pool.servers.len() - 1
-        });
         for word in offers {
             let (service, weight) = self.offer(*word);
             if let Some(first) = builder.offers.get(&(server.text, service.text)) {

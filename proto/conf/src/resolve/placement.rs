@@ -137,7 +137,8 @@ fn obstacle(
     view.offers_of(h).find_map(|offered| {
         let (service, place) = (view.service(offered)?, ConfigPath::Service(offered.service));
         let server = config.servers.get(offered.server)?.name.as_str();
-        let mut servers = [server].into_iter().chain(service.fallback.as_deref());
+        let fallbacks = service.fallbacks.iter().map(String::as_str);
+        let mut servers = [server].into_iter().chain(fallbacks);
         if let Some(i) = servers.find_map(|name| by_nat.get(name)) {
             let help = "replies must reach the ATM that translated; use `tunnel` or `direct`";
             Some(("nat", ConfigPath::ServerMethod(*i), help))

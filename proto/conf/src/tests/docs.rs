@@ -28,7 +28,8 @@ fn every_keyword_and_option_is_documented() {
     let methods = ForwardingMethod::NAMES.iter().map(|(name, _)| *name);
     let agents = ["http", "connect", "none"]
         .into_iter()
-        .chain(Agent::KNOWN_PROGRAMS);
+        .chain(Agent::KNOWN_PROGRAMS)
+        .chain(Agent::PLAIN_NAMES.map(|(name, _)| name));
     let known = conf::keywords()
         .chain(conf::options())
         .chain(schedulers)

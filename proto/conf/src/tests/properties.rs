@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::floating;
 use crate::{
-    AddAtm, AddServer, Agent, AgentOptions, AtmPool, CheckTls, CheckedFile, Code, Config,
+    AddAtm, AddCheck, AddServer, Agent, AgentOptions, AtmPool, CheckTls, CheckedFile, Code, Config,
     ForwardingMethod, HostAddr, Nat, Network6, Offer, OnDown, Outbound, PrefixLength, Program,
     Protocol, Replication, Scheduler, Server, ServerPool, Service, Severity, UserCheck,
     VirtualHost, check, check_bytes, print, render,
@@ -57,12 +57,12 @@ fn milliseconds(range: Range<u64>) -> impl Strategy<Value = Duration> {
 prop_compose! {
     fn service()(
         udp in any::<bool>(),
-        agent in 0..12_usize,
+        agent in 0..22_usize,
         sticky in any::<bool>(),
         scheduler in prop::sample::select(Scheduler::NAMES.to_vec()),
         replication in prop::sample::select(Replication::NAMES.to_vec()),
         persist in option::of(milliseconds(1_000..604_800_001)),
-        mask in option::of(1..=128_u8),
+        (mask, mask6) in (option::of(1..=128_u8), option::of(1..=128_u8)),
         on_down in prop::sample::select(OnDown::NAMES.to_vec()),
         silent in any::<bool>(),
         tls in option::of(prop::sample::select(CheckTls::NAMES.to_vec())),
@@ -87,27 +87,41 @@ prop_compose! {
             send: given(r#""a \"b\" #\r\n""#),
             login: given("/etc/check.login"),
             at_vip: told.then_some(udp),
+            query: given("www.my.org"),
+            query_type: given("AAAA"),
+            database: given("shop"),
+            verify: given("/etc/ca.pem"),
         };
         let agent = match agent {
             0 => Agent::Http,
             1 => Agent::Connect,
             2 => Agent::None,
             3 => Agent::User("mine".to_owned()),
-            n => Agent::User(Agent::KNOWN_PROGRAMS[n - 4].to_owned()),
+            n @ 4..12 => Agent::User(Agent::KNOWN_PROGRAMS[n - 4].to_owned()),
+            n => Agent::User(Agent::PLAIN_NAMES[n - 12].0.to_owned()),
         };
         let protocol = if udp { Protocol::Udp } else { Protocol::Tcp };
         let ranges = ranges.into_iter().map(|(first, more)| first + 1..=first + 1 + more);
         let (name, ports) = (String::new(), ranges.collect());
         let (scheduler, replication) = (scheduler.1, replication.1);
         let (on_down, tls) = (on_down.1, tls.map(|tls| tls.1));
+        let added = check_port.filter(|_| agent != Agent::None).map(|port| {
+            let options = AgentOptions { standby: None, ..agent_options.clone() };
+            AddCheck { protocol, port, agent: agent.clone(), tls, options }
+        });
         Service {
+            checks: added.into_iter().collect(),
+            check_protocol: check_port.filter(|_| silent).map(|_| Protocol::Tcp),
+            mask6: mask6.filter(|_| mask.is_some_and(|it| it <= 32)),
+            sticky_group: (!sticky && told).then(|| "group".to_owned()),
+            uses_all_backups: per_packet,
             passive_checks: observed || udp,
             allow: ["10.0.0.0/8", "192.0.2.1", "::/0"].iter().filter(|_| silent).map(|it| it.parse().unwrap()).collect(),
             name, protocol, ports, agent, check_port, sticky, slow_start,
             idle_timeout: slow_start.map(|it| 5 * it),
             waits_for_log: observed,
             scheduler, replication, persist, mask, on_down, tls, silent,
-            fallback: None, per_packet: per_packet && udp, max_per_client, agent_options,
+            fallbacks: Vec::new(), per_packet: per_packet && udp, max_per_client, agent_options,
         }
     }
 }
@@ -242,6 +256,7 @@ prop_compose! {
             let added = servers.iter().enumerate().filter(|(s, _)| s % count == p).map(|(s, server)| AddServer {
                 server: numbered("server", s),
                 offers: offers(server),
+                is_backup: server.1 && services.iter().all(|it| !it.is_single_writer()),
             });
             let servers = added.filter(|added| !added.offers.is_empty()).collect();
             ServerPool { name: numbered("Pool", p), servers, ..pool }
@@ -377,7 +392,7 @@ fn check_consistently(bytes: &[u8]) -> CheckedFile {
         .iter()
         .any(|found| found.severity == Severity::Error);
     assert_eq!(checked.config.is_none(), errors);
-    let text = String::from_utf8_lossy(bytes);
+    let text = crate::decode(bytes);
     for found in &checked.diagnostics {
         assert!(text.get(found.span.clone()).is_some(), "{found:?}");
         assert!(found.line >= 1 && found.column >= 1, "{found:?}");
@@ -393,7 +408,7 @@ fn check_consistently(bytes: &[u8]) -> CheckedFile {
 
 /// Like [`check_consistently`], but also asserts that every diagnostic can be rendered.
 fn sound(bytes: &[u8]) -> CheckedFile {
-    let (checked, text) = (check_consistently(bytes), String::from_utf8_lossy(bytes));
+    let (checked, text) = (check_consistently(bytes), crate::decode(bytes));
     let shown = render(&checked.diagnostics, "any", &text, false);
     assert_eq!(shown.is_empty(), checked.diagnostics.is_empty());
     // Rendering must also cope with spans beyond the end of the text.

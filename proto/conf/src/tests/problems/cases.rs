@@ -146,7 +146,7 @@ pub(crate) const CASES: &[Case] = cases! {
     // Limitations of the built-in checks.
     "tcp:143 imapAgent"
         => "udp:143 imapAgent" [TcpOnlyAgent "imapAgent"]
-        => "udp:53 Connect" [TcpOnlyAgent "Connect"]
+        => "udp:53 Connect" []
         => "udp:80 http tls=implicit" [TcpOnlyAgent "http"]
         => r#"udp:7 connect send="a b" expect=b"# []
         => r#"tcp:143 connect expect="* OK" tls=implicit"# []

@@ -11,9 +11,11 @@ macro_rules! cases {
 mod addresses;
 mod bounds;
 mod cases;
+mod checks;
 mod floating;
 mod parts;
 mod placement;
+mod servers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -65,6 +67,8 @@ type Case = (&'static str, &'static str, &'static [(Code, &'static str)]);
 fn cases() -> impl Iterator<Item = &'static Case> {
     let groups = [
         cases::CASES,
+        checks::CASES,
+        servers::CASES,
         bounds::CASES,
         addresses::CASES,
         floating::CASES,
@@ -143,6 +147,7 @@ fn every_code_has_a_case() {
         Code::LineTooLong,
         Code::InvalidUtf8,
         Code::ControlCharacter,
+        Code::MisreadCharacter,
         Code::TooManyProblems,
         Code::TooManyAddresses,
         Code::NoAtmPool,
@@ -295,7 +300,7 @@ fn suggestions_and_related_places_are_given() {
 
 #[test]
 fn bytes_that_are_no_text_are_found_where_they_are() {
-    let latin1 = [BASE.as_bytes(), b"# M\xfcller \xe4\n"].concat();
+    let latin1 = [BASE.as_bytes(), b"Notify /M\xfcller\nNotify /\xe4\n"].concat();
     let checked = check_bytes("latin1", &latin1);
     let found: Vec<_> = checked
         .diagnostics
@@ -304,7 +309,7 @@ fn bytes_that_are_no_text_are_found_where_they_are() {
         .collect();
     assert_eq!(
         found,
-        [(Code::InvalidUtf8, 29, 4), (Code::InvalidUtf8, 29, 10)]
+        [(Code::InvalidUtf8, 29, 10), (Code::InvalidUtf8, 30, 9)]
     );
     assert_eq!(checked.config, None);
     let shown = String::from_utf8_lossy(&latin1);

@@ -8,8 +8,8 @@ use super::{
     port_ranges, ports, required, to_bytes,
 };
 use conf::{
-    Active, AddAtm, AddServer, Agent, AgentOptions, Announce, AtmPool, Config, HostAddr, Nat,
-    Network6, Notify, Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service,
+    Active, AddAtm, AddCheck, AddServer, Agent, AgentOptions, Announce, AtmPool, Config, HostAddr,
+    Nat, Network6, Notify, Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service,
     TieBreaker, UserCheck, VirtualHost,
 };
 
@@ -246,12 +246,17 @@ impl Stored for Service {
             ports,
             agent,
             check_port,
+            check_protocol,
+            checks,
             sticky,
             scheduler,
             replication,
             persist,
             mask,
-            fallback,
+            mask6,
+            sticky_group,
+            fallbacks,
+            uses_all_backups,
             on_down,
             max_per_client,
             allow,
@@ -274,7 +279,11 @@ impl Stored for Service {
             replication: replication.to_number(),
             persist_ms: persist.map(millis),
             mask: mask.map(Into::into),
-            fallback: fallback.clone(),
+            mask6: mask6.map(Into::into),
+            sticky_group: sticky_group.clone(),
+            fallback: fallbacks.first().cloned(),
+            further_fallbacks: fallbacks.iter().skip(1).cloned().collect(),
+            uses_all_backups: *uses_all_backups,
             on_down: on_down.to_number(),
             tls: tls.map(Named::to_number),
             silent: *silent,
@@ -285,6 +294,8 @@ impl Stored for Service {
             waits_for_log: *waits_for_log,
             no_passive_checks: !*passive_checks,
             check_port: check_port.map(Into::into),
+            check_protocol: check_protocol.map(Named::to_number),
+            checks: forms(checks),
             per_packet: *per_packet,
             agent_path: agent_options.path.clone(),
             server_name: agent_options.server_name.clone(),
@@ -294,6 +305,10 @@ impl Stored for Service {
             standby: agent_options.standby.clone(),
             agent_login: agent_options.login.clone(),
             check_at_vip: agent_options.at_vip,
+            query: agent_options.query.clone(),
+            query_type: agent_options.query_type.clone(),
+            database: agent_options.database.clone(),
+            verify: agent_options.verify.clone(),
         }
     }
 
@@ -308,7 +323,14 @@ impl Stored for Service {
             replication: Named::from_number(form.replication)?,
             persist: form.persist_ms.map(Duration::from_millis),
             mask: form.mask.map(|mask| prefix(mask, 128)).transpose()?,
-            fallback: form.fallback,
+            mask6: form.mask6.map(|mask| prefix(mask, 128)).transpose()?,
+            sticky_group: form.sticky_group,
+            fallbacks: form
+                .fallback
+                .into_iter()
+                .chain(form.further_fallbacks)
+                .collect(),
+            uses_all_backups: form.uses_all_backups,
             on_down: Named::from_number(form.on_down)?,
             silent: form.silent,
             max_per_client: form.max_per_client,
@@ -322,6 +344,8 @@ impl Stored for Service {
                 .check_port
                 .map(|port| narrow(port, "check_port"))
                 .transpose()?,
+            check_protocol: form.check_protocol.map(Named::from_number).transpose()?,
+            checks: from_forms(form.checks)?,
             per_packet: form.per_packet,
             agent_options: AgentOptions {
                 path: form.agent_path,
@@ -332,6 +356,71 @@ impl Stored for Service {
                 standby: form.standby,
                 login: form.agent_login,
                 at_vip: form.check_at_vip,
+                query: form.query,
+                query_type: form.query_type,
+                database: form.database,
+                verify: form.verify,
+            },
+        })
+    }
+}
+
+impl Stored for AddCheck {
+    type Form = store::AddCheck;
+
+    fn to_form(&self) -> store::AddCheck {
+        let AgentOptions {
+            path,
+            server_name,
+            expect,
+            expect_body,
+            send,
+            standby: _,
+            login,
+            at_vip,
+            query,
+            query_type,
+            database,
+            verify,
+        } = self.options.clone();
+        store::AddCheck {
+            protocol: self.protocol.to_number(),
+            port: self.port.into(),
+            agent: Some(self.agent.to_form()),
+            tls: self.tls.map(Named::to_number),
+            agent_path: path,
+            server_name,
+            expect,
+            expect_body,
+            send,
+            agent_login: login,
+            check_at_vip: at_vip,
+            query,
+            query_type,
+            database,
+            verify,
+        }
+    }
+
+    fn from_form(form: store::AddCheck) -> Result<Self, MalformedRecord> {
+        Ok(Self {
+            protocol: Named::from_number(form.protocol)?,
+            port: narrow(form.port, "port")?,
+            agent: required(form.agent, "agent")?,
+            tls: form.tls.map(Named::from_number).transpose()?,
+            options: AgentOptions {
+                path: form.agent_path,
+                server_name: form.server_name,
+                expect: form.expect,
+                expect_body: form.expect_body,
+                send: form.send,
+                standby: None,
+                login: form.agent_login,
+                at_vip: form.check_at_vip,
+                query: form.query,
+                query_type: form.query_type,
+                database: form.database,
+                verify: form.verify,
             },
         })
     }
@@ -405,6 +494,7 @@ impl Stored for AddServer {
         store::AddServer {
             server: self.server.clone(),
             offers: offers.collect(),
+            is_backup: self.is_backup,
         }
     }
 
@@ -418,6 +508,7 @@ impl Stored for AddServer {
         Ok(Self {
             server: form.server,
             offers: offers.collect::<Result<_, MalformedRecord>>()?,
+            is_backup: form.is_backup,
         })
     }
 }
