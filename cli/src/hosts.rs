@@ -30,13 +30,16 @@ pub(crate) fn read(path: &Path) -> Result<BTreeMap<String, IpAddr>, CliError> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(fail(1, format!("longer than {FILE_BYTES_MAX} bytes")));
     }
-    parse(&String::from_utf8_lossy(&bytes)).map_err(|(line, why)| fail(line, why))
+    parse(&conf::decode(&bytes)).map_err(|(line, why)| fail(line, why))
 }
 
 fn parse(text: &str) -> Result<BTreeMap<String, IpAddr>, (usize, String)> {
     let mut hosts: BTreeMap<String, IpAddr> = BTreeMap::new();
     for (at, line) in text.lines().enumerate() {
         let content = line.split('#').next().unwrap_or_default();
+        if let Some(found) = conf::lookalikes(content).find(|it| !it.character.is_whitespace()) {
+            return Err((at + 1, found.to_string()));
+        }
         let mut words = content.split_whitespace();
         let Some(address) = words.next() else {
             continue;

@@ -19,7 +19,7 @@ use crate::output::printable;
 pub(crate) struct ConfigFile {
     /// The file name to show in diagnostics.
     pub(crate) name: String,
-    /// The file's contents. Invalid UTF-8 is replaced, and is also reported as an error.
+    /// The file's contents. A damaged byte is replaced, and is an error outside of comments.
     pub(crate) source: String,
     /// The parsed configuration, or `None` if the text has errors.
     pub(crate) config: Option<Config>,
@@ -82,7 +82,7 @@ fn check_bytes(name: String, bytes: &[u8]) -> (ConfigFile, conf::CheckedFile) {
     let file = ConfigFile {
         diagnostics: checked.diagnostics.clone(),
         config: checked.config.clone(),
-        source: String::from_utf8_lossy(bytes).into_owned(),
+        source: conf::decode(bytes).into_owned(),
         name,
     };
     (file, checked)
@@ -94,7 +94,7 @@ pub(crate) fn is_stdin(path: &Path) -> bool {
 
 /// Reads at most one byte more than the size limit, so that the checker can detect an oversized
 /// file.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     let bytes_max = u64::try_from(FILE_BYTES_MAX).map_or(u64::MAX, |max| max + 1);
     let mut bytes = Vec::new();
     if is_stdin(path) {

@@ -136,7 +136,7 @@ impl ClusterFile {
         })?;
         let name = path.display().to_string();
         let checked = conf::check_bytes(&name, &bytes);
-        let source = String::from_utf8_lossy(&bytes).into_owned();
+        let source = conf::decode(&bytes).into_owned();
         let hosts = last.map_or_else(|| noted_addresses::read(&source), |it| it.hosts.clone());
         Self::finish(&name, source, checked, &KnownHosts::fallback(hosts)).await
     }

@@ -10,6 +10,8 @@ use dataplane::{OffloadMode, PortKind};
 use model::Prefix;
 use model::bgp::SessionConfig;
 use serde::Deserialize;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
 
 use crate::rules::{Rule, Rules};
 
@@ -354,6 +356,13 @@ impl Settings {
 
     /// Parses and validates the `text` of the settings file at `path`.
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, SettingsError> {
+        if let Some((at, found)) = find_lookalike(text) {
+            let line = text[..at].matches('\n').count() + 1;
+            return Err(SettingsError::Value {
+                path: path.to_owned(),
+                what: format!("line {line}: {found}"),
+            });
+        }
         let mut settings: Self = toml::from_str(text).map_err(|source| {
             let path = path.to_owned();
             match text.lines().any(|line| line.trim() == "EndAtmPool") {
@@ -370,21 +379,7 @@ impl Settings {
     }
 
     fn check(&self) -> Result<(), String> {
-        for (at, name) in self.interfaces.iter().enumerate() {
-            // IFNAMSIZ is 16 with the terminating zero (linux/if.h).
-            if name.is_empty() || name.len() > 15 {
-                return Err(format!(
-                    "interface \"{name}\": the name must have 1 to 15 characters"
-                ));
-            }
-            if self.interfaces[..at].contains(name) {
-                return Err(format!("interfaces: {name} is named twice"));
-            }
-        }
-        if self.interfaces.len() > conf::INTERFACES_MAX {
-            let most = conf::INTERFACES_MAX;
-            return Err(format!("interfaces: there can be {most} at most"));
-        }
+        conf::check_interfaces(&self.interfaces)?;
         if self.peer_listen.port() == 0 {
             return Err("peer_listen cannot have port 0: other hosts must know the port".into());
         }
@@ -403,11 +398,41 @@ impl Settings {
     }
 }
 
+/// Returns a pasted or damaged character that breaks the syntax or hides in a value, with an offset
+/// on its line.
+fn find_lookalike(text: &str) -> Option<(usize, conf::Lookalike)> {
+    match DeTable::parse(text) {
+        Ok(table) => (table.get_ref().values()).find_map(|value| find_hidden(text, value)),
+        Err(error) => {
+            let before = text.get(..error.span()?.start)?;
+            let start = before.rfind('\n').map_or(0, |at| at + 1);
+            let code = text[start..].split(['\n', '#']).next()?;
+            Some((start, conf::lookalikes(code).next()?))
+        }
+    }
+}
+
+fn find_hidden(text: &str, value: &Spanned<DeValue<'_>>) -> Option<(usize, conf::Lookalike)> {
+    let within = |inner| find_hidden(text, inner);
+    match value.get_ref() {
+        DeValue::Array(items) => items.iter().find_map(within),
+        DeValue::Table(table) => table.values().find_map(within),
+        DeValue::String(_) => {
+            // The written form counts, so that an escape can still give such a character.
+            let found = conf::lookalikes(text.get(value.span())?).find(|it| it.is_hidden())?;
+            Some((value.span().start + found.at, found))
+        }
+        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {
+            None
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn load(text: &str) -> Result<Settings, String> {
+    fn load(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<Settings, String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("atmd.toml");
         std::fs::write(&path, text).unwrap();
@@ -429,6 +454,24 @@ mod tests {
         let load = |count| load(&format!("interfaces = {:?}", list(count)));
         assert_eq!(load(256).unwrap().interfaces, list(256));
         assert!(load(257).unwrap_err().contains("256 at most"));
+    }
+
+    #[test]
+    fn other_encodings_are_read_and_pasted_characters_are_named() {
+        let utf16 = "\u{feff}name = 'köln'\r\n".encode_utf16();
+        let utf16 = Vec::from_iter(utf16.flat_map(u16::to_le_bytes));
+        for bytes in [&utf16[..], b"name = 'k\xc3\xb6ln' # K\xf6ln"] {
+            assert_eq!(load(bytes).unwrap().name.unwrap(), "köln");
+        }
+        for (bytes, named) in [
+            (&b"data_dir = '/#/k\xf6ln'"[..], "a byte that is not UTF-8"),
+            ("programs = ['/a', \"/b\u{a0}-c\"]".as_bytes(), "a no-break"),
+            ("\u{a0}name = 'a'".as_bytes(), "a no-break space"),
+            ("name = “a”".as_bytes(), "the quotation mark “"),
+        ] {
+            let error = load(&[b"\n", bytes].concat()).unwrap_err();
+            assert!(error.contains(&format!("line 2: found {named}")), "{error}");
+        }
     }
 
     #[test]

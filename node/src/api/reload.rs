@@ -446,7 +446,7 @@ fn refuse_losses(state: &State, baseline: &Baseline, file: &ValidFile) -> Result
 
 fn parse(name: &str, bytes: &[u8]) -> Result<ValidFile, FileError> {
     let checked = conf::check_bytes(name, bytes);
-    let source = String::from_utf8_lossy(bytes);
+    let source = conf::decode(bytes);
     let Some(config) = &checked.config else {
         return Err(FileError::Invalid(for_log(&checked.diagnostics, &source)));
     };

@@ -117,19 +117,19 @@ impl Settings {
                 what: "atmd reads its settings more than once: name a file, not a pipe".to_owned(),
             });
         }
-        let text = match open_file(path).and_then(io::read_to_string) {
+        let bytes = match read_file(path) {
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound && path == Path::new(DEFAULT_PATH) =>
             {
-                Ok(String::new())
+                Ok(Vec::new())
             }
-            text => text,
+            bytes => bytes,
         };
-        let text = text.map_err(|source| SettingsError::Read {
+        let bytes = bytes.map_err(|source| SettingsError::Read {
             path: path.to_owned(),
             source,
         })?;
-        Self::parse(path, &text)
+        Self::parse(path, &conf::decode(&bytes))
     }
 }
 

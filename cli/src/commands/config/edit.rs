@@ -57,7 +57,7 @@ pub(super) async fn run(global: &Global, options: &VersionOptions) -> Result<(),
     let path = create(&base.source)?;
     let original = without_notes(&base.source);
     let outcome = edit(global, options, base, &path).await;
-    let text = fs::read(&path).map(|bytes| without_notes(&String::from_utf8_lossy(&bytes)));
+    let text = read(&path).map(|text| without_notes(&text));
     let has_work = text.is_ok_and(|text| text != original && !text.trim().is_empty());
     if has_work && (outcome.is_err() || options.dry_run) {
         let path = path.display();
@@ -235,7 +235,8 @@ fn write_new(path: &Path, text: &str) -> Result<(), CliError> {
 }
 
 fn read(path: &Path) -> Result<String, CliError> {
-    fs::read_to_string(path).map_err(|source| CliError::File {
+    let text = fs::read(path).map(|bytes| conf::decode(&bytes).into_owned());
+    text.map_err(|source| CliError::File {
         path: path.to_owned(),
         source,
     })

@@ -107,7 +107,7 @@ impl Host {
             return Err(CliError::Setup(why.to_owned()));
         }
         let settings = read(Path::new(SETTINGS))?.unwrap_or_default();
-        let settings = String::from_utf8_lossy(&settings).into_owned();
+        let settings = conf::decode(&settings).into_owned();
         let paths: Paths = toml::from_str(&settings).map_err(invalid_settings)?;
         let (data, keys) = (paths.data_dir.clone(), paths.key_state_dir());
         let [data, keys] = [data, keys].map(|path| entries(&path).map(|found| (path, found)));

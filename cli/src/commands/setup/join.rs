@@ -4,11 +4,10 @@
 //! that configuration.
 
 use std::error::Error as _;
-use std::fs::{self, File};
-use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use conf::ForwardingMethod;
 use hyper_util::rt::TokioIo;
@@ -42,9 +41,6 @@ const FIRST_CONTACT_MAX: Duration = Duration::from_secs(10);
 
 /// Clock skew above this limit is reported. Certificates tolerate a skew of one day.
 const SKEW_MAX: Duration = Duration::from_mins(5);
-
-/// The maximum number of bytes read from a token file.
-const TOKEN_BYTES_MAX: u64 = 1024;
 
 /// The number of addresses that an ATM accepts in a request.
 const ADDRESSES_MAX: usize = 256;
@@ -250,12 +246,7 @@ fn read_token(arguments: &JoinArgs) -> Result<Token, CliError> {
     let text = match &arguments.token_file {
         None => arguments.token.clone().unwrap_or_default(),
         Some(path) => {
-            let text = match offline::is_stdin(path) {
-                true => io::read_to_string(io::stdin().take(TOKEN_BYTES_MAX)),
-                false => {
-                    File::open(path).and_then(|it| io::read_to_string(it.take(TOKEN_BYTES_MAX)))
-                }
-            };
+            let text = offline::read(path).map(|bytes| conf::decode(&bytes).into_owned());
             let path = path.clone();
             text.map_err(|source| CliError::File { path, source })?
         }
