@@ -43,6 +43,7 @@ virtual_server 10.1.0.100 80 {
     connect_timeout 2
     lb_algo wrr
     lb_kind DR
+    protocol TCP
     sorry_server 10.1.0.13 80
     real_server 10.1.0.11 80 {
         weight 2
@@ -57,7 +58,7 @@ virtual_server 10.1.0.100 80 {
 
 ROUTER = """
 vrrp_script web {{
-    script "curl -sf http://localhost/health"
+    script "curl -sf http://127.0.0.1/health"
     weight -20
 }}
 vrrp_instance front {{
@@ -104,7 +105,8 @@ def fill_gaps(source):
     numbers = itertools.count(1)
     source = re.sub(r"(IPv6 gateway[^<]*)<address>", r"\1fd00::1", source)
     source = re.sub("<address>", lambda _: f"192.0.2.{next(numbers)}", source)
-    source = source.replace("<program>", "/bin/true").replace("<protocol:ports>", "tcp:80")
+    source = source.replace("<program>", "/bin/true")
+    source = re.sub(r"<(tcp|udp):ports>", r"\1:80", source)
     source = re.sub("<script>", lambda _: f"/opt/script{next(numbers)}", source)
     return re.sub(r"<([\da-f.:]+)>", r"\1", source)
 
@@ -175,6 +177,21 @@ class Samples(unittest.TestCase):
                 self.assertEqual(find_errors(source), gaps | rejected)
                 self.assertEqual(result["gaps"], len(gaps | rejected))
                 self.assertEqual(find_errors(fill_gaps(source)), rejected)
+
+    def test_no_option_is_without_effect_and_atmd_takes_the_settings(self):
+        for name, result in self.results.items():
+            if "error" in result:
+                continue
+            with self.subTest(name), tempfile.TemporaryDirectory() as folder:
+                source = fill_gaps(result["source"])
+                problems = config("check", "--output", "json", "-", input=source, check=False)
+                self.assertNotIn("option-without-effect", problems.stdout)
+                # atmd reads the cluster's file only after it has accepted its settings.
+                lines = re.findall(r"^#   ((?:interfaces|programs) = .*\n)", source, re.MULTILINE)
+                settings = Path(folder, "atmd.toml")
+                settings.write_text("".join(lines) + f'cluster_config = "{folder}/absent"\n')
+                done = run(PROGRAMS / "atmd", "--config", settings, "--check", check=False)
+                self.assertIn(f"{folder}/absent", done.stderr)
 
     def test_bad_input_prints_no_file(self):
         done = config("import", "--from", "ipvsadm", "-", input="\nnonsense", check=False)

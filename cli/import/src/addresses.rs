@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::comments::{todo_comment, wrap};
+use crate::hosts::{VirtualHostKey, to_bits};
 use crate::routers::{self, Line, Router};
-use crate::service::{Farm, VirtualHostKey, to_bits};
+use crate::service::Farm;
 use crate::statement::{Statement, number, parse_name, parse_switch};
 use crate::units::Unit;
 use crate::{Error, Origin};
@@ -147,8 +148,11 @@ impl<'a> Addresses<'a> {
     pub(crate) fn write_gateways(&self, farm: &Farm) -> String {
         let mut lines = String::new();
         for (version, width, usual_prefix) in [("IPv4", 32, 24), ("IPv6", 128, 64)] {
-            let servers = farm.servers.keys().filter(|server| server.method == "nat");
-            let servers = servers.map(|server| to_bits(server.address));
+            // A server that has only a name is taken to use IPv4.
+            let servers = farm.servers.behind_nat().map(|host| match host {
+                conf::HostAddr::Address(address) => to_bits(*address),
+                conf::HostAddr::Name(_) => (0, 32),
+            });
             let servers: Vec<_> = servers.filter(|bits| bits.1 == width).collect();
             let fits = |(address, one): &(&IpAddr, &VrrpAddress<'_>)| {
                 let prefix = one
@@ -235,13 +239,16 @@ impl<'a> Addresses<'a> {
         for (host, pools) in &farm.hosts {
             let is_own = match host {
                 VirtualHostKey::Address(it) if self.contains(*it) => balanced.contains(it),
-                VirtualHostKey::Address(_) | VirtualHostKey::Mark(_) => is_first,
+                VirtualHostKey::Address(_) | VirtualHostKey::Name(_) | VirtualHostKey::Mark(_) => {
+                    is_first
+                }
             };
             if !is_own {
                 continue;
             }
             text += "\n";
             match *host {
+                VirtualHostKey::Name(ref name) => text += &format!("VirtualHost {name} floating\n"),
                 VirtualHostKey::Mark(mark) => {
                     let todo = todo_comment(&format!(
                         "Write the address that gets mark {mark}, and remove it from other \

@@ -1,48 +1,51 @@
-//! Translates the health checker of a keepalived `real_server` block.
+//! Translates the health checkers of a keepalived `real_server` block.
 
-use crate::service::find_method;
+use crate::http_check::{translate_regex, translate_url};
+use crate::ports::{FTP_PORT, Listen};
 use crate::statement::{
-    Statement, inherit, millis, number, parse_name, parse_path, parse_switch, quote_text,
+    Statement, inherit, number, parse_name, parse_path, parse_switch, quote_text,
 };
+use crate::timing::Timing;
 
-pub(crate) const DAY_MS: u128 = 86_400_000;
-/// The built-in equivalents of the checks that ldirectord has and keepalived lacks.
-const BUILT_IN_CHECKS: [&str; 6] = [
-    "connect",
-    "ftpAgent",
-    "imapAgent",
-    "ldapAgent",
-    "nntpAgent",
-    "popAgent",
+/// The built-in checks, each with the port on which it would use TLS unless told otherwise.
+const BUILT_IN_CHECKS: [(&str, u16); 11] = [
+    ("connect", 0),
+    ("dns", 853),
+    ("ftp", 990),
+    ("http", 443),
+    ("imap", 993),
+    ("ldap", 636),
+    ("mysql", 0),
+    ("nntp", 563),
+    ("pop3", 995),
+    ("postgresql", 0),
+    ("smtp", 465),
 ];
+/// keepalived's checkers, from the most specific to the least.
+const CHECKERS: [&str; 4] = [
+    "MISC_CHECK",
+    "HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|UDP_CHECK|AGENT",
+    "TCP_CHECK",
+    "PING_CHECK",
+];
+/// The most checks of one server. Each is compared with the earlier ones.
+const PROBES_MAX: usize = 16;
+const QUERY_TYPES: [&str; 9] = ["A", "AAAA", "CNAME", "MX", "NS", "PTR", "SOA", "SRV", "TXT"];
 
+/// The checks of a service: that of its `Service` line, and those of `AddCheck` lines.
 #[derive(Clone, PartialEq)]
 pub(crate) struct HealthCheck {
     pub(crate) agent: CheckKind,
-    /// Options for the `Service` line.
     pub(crate) options: Vec<String>,
-    pub(crate) every_ms: u128,
-    pub(crate) timeout_ms: u128,
-    pub(crate) fall: u32,
-    /// The delay before a failed check is retried, in the original configuration.
-    retry_ms: u128,
+    pub(crate) further: Vec<FurtherCheck>,
 }
 
-impl HealthCheck {
-    /// Returns the worst-case time from a server's failure to its removal, for the original and the
-    /// translated configuration. Assumes that checks fail immediately rather than time out.
-    ///
-    /// An ATM retries a failed check after a quarter of the interval, or 1 s if that is shorter. It
-    /// then doubles the delay on each retry, up to the interval.
-    pub(crate) fn detection_ms(&self) -> (u128, u128) {
-        let retries = self.fall - 1;
-        let first = (self.every_ms / 4).min(1000);
-        let delays = (0..retries).map(|retry| (first << retry).min(self.every_ms));
-        (
-            self.every_ms + u128::from(retries) * self.retry_ms,
-            self.every_ms + delays.sum::<u128>(),
-        )
-    }
+#[derive(Clone, PartialEq)]
+pub(crate) struct FurtherCheck {
+    /// The protocol and the port, as in `tcp:80`.
+    pub(crate) port: String,
+    pub(crate) agent: CheckKind,
+    pub(crate) options: Vec<String>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -54,172 +57,250 @@ pub(crate) enum CheckKind {
     Missing,
 }
 
-/// Translates the most specific checker of `real`. `port` is the service's port, or 0 if the
-/// service has several.
+/// Where clients reach a server.
+#[derive(Clone, Copy)]
+pub(crate) struct Target {
+    pub(crate) listen: Listen,
+    pub(crate) udp: bool,
+    /// The server's `port=`.
+    pub(crate) mapped: Option<u16>,
+}
+
+/// One request of a checker.
+#[derive(PartialEq)]
+struct Probe {
+    agent: CheckKind,
+    udp: bool,
+    /// The port, unless a program chooses its own.
+    port: Option<u16>,
+    options: Vec<String>,
+}
+
+/// Translates the checkers of `real`, all of which it has to pass. The most specific one becomes
+/// the service's own check, and gives the timing.
 pub(crate) fn translate(
     service: &Statement,
     real: &Statement,
-    port: u16,
-    udp: bool,
-) -> Option<HealthCheck> {
-    let kinds = match udp {
-        true => [
-            "MISC_CHECK",
-            "DNS_CHECK|UDP_CHECK",
-            "HTTP_GET|SSL_GET|SMTP_CHECK|TCP_CHECK|AGENT",
-            "PING_CHECK",
-        ],
-        false => [
-            "MISC_CHECK",
-            "HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|AGENT",
-            "TCP_CHECK",
-            "PING_CHECK",
-        ],
-    };
-    let checker = kinds
-        .iter()
-        .find_map(|kinds| real.list(kinds).into_iter().find(|it| !is_one_way(it)))?;
-    let (kind, scopes) = (checker.take(0), [checker, real, service]);
-    let mut options = Vec::new();
-    let (agent, retries) = match kind {
-        "MISC_CHECK" => (translate_program(checker), 0),
-        "PING_CHECK" => (CheckKind::BuiltIn("none"), 1),
-        "DNS_CHECK" => {
-            checker.todo("Changed: dnsAgent asks for `localhost`, and fails if that is refused.");
-            (CheckKind::BuiltIn("dnsAgent"), 3)
+    target: Target,
+) -> Option<(HealthCheck, Timing)> {
+    let (mut probes, mut timing) = (Vec::<Probe>::new(), None);
+    for checker in CHECKERS.iter().flat_map(|kinds| real.list(kinds)) {
+        let scopes = [checker, real, service];
+        let own = Timing::read(scopes);
+        for probe in translate_checker(scopes, target) {
+            if *timing.get_or_insert(own) != own {
+                checker.note("This check has the interval and the timeout of the server's first.");
+            }
+            if probes.len() == PROBES_MAX {
+                checker.todo("Left out in part: too many checks. Combine them in a UserCheck.");
+            } else if !probes.iter().any(|earlier| earlier.covers(&probe)) {
+                probes.push(probe);
+            }
         }
-        "UDP_CHECK" => {
-            options = translate_datagram(checker);
-            (CheckKind::BuiltIn("connect"), 1)
-        }
-        _ if udp => {
-            checker.todo("Left out: only a program of your own can check a UDP service by TCP.");
-            (CheckKind::Missing, 1)
-        }
-        "TCP_CHECK" => (CheckKind::BuiltIn("connect"), 1),
-        // Only the ldirectord.cf parser generates this statement: `AGENT <built-in agent> [tls]`.
-        "AGENT" => {
-            options = translate_exchange(checker);
-            options.extend((checker.take(2) == "tls").then(|| "tls=implicit".to_owned()));
-            let agent = BUILT_IN_CHECKS
-                .into_iter()
-                .find(|name| *name == checker.word(1));
-            (agent.map_or(CheckKind::Missing, CheckKind::BuiltIn), 0)
-        }
-        "SMTP_CHECK" => (CheckKind::BuiltIn("smtpAgent"), 1),
-        _ => {
-            options = translate_url(scopes);
-            (CheckKind::BuiltIn("http"), 1)
-        }
-    };
-    if matches!(agent, CheckKind::BuiltIn(name) if name != "none") {
-        checker.get("connect_ip", |word| (word == real.word(1)).then_some(()));
-        let own = number(1, 65535)(real.word(2)).unwrap_or(port.into());
-        let checked = checker.get("connect_port", number(1, 65535)).unwrap_or(own);
-        // By default, a nat server is checked at its `port=`.
-        let usual = match find_method(service, real) {
-            "nat" => own,
-            _ => port.into(),
-        };
-        if checked != usual {
-            options.push(format!("check-port={checked}"));
-        }
-        match (kind, checked) {
-            ("SSL_GET", _) => options.push("tls=implicit".to_owned()),
-            ("HTTP_GET", 443) | ("SMTP_CHECK", 465) => options.push("tls=none".to_owned()),
-            _ => {}
+    }
+    let mut probes = probes.into_iter();
+    let first = probes.next()?;
+    let mut options = first.options.clone();
+    if let Some(port) = first.port {
+        // The operator may still change the protocol of a mark.
+        if first.udp != target.udp || matches!(target.listen, Listen::Mark(_)) {
+            options.push(format!("check-port={}", first.write_port(port)));
+        } else if Some(port) != target.usual_port() {
+            options.push(format!("check-port={port}"));
         }
         options.push("check=server".to_owned());
     }
-    let inhibit = inherit(&scopes[1..], "inhibit_on_failure", parse_switch);
-    if !udp && inhibit != Some(true) {
+    let inhibit = inherit(&[real, service], "inhibit_on_failure", parse_switch);
+    if !target.udp && inhibit != Some(true) {
         options.push("on-down=reset".to_owned());
     }
-    let every_ms = inherit(&scopes, "delay_loop", millis(100, DAY_MS)).unwrap_or(60_000);
-    let timeout_ms = match kind {
-        "MISC_CHECK" => checker
-            .get("misc_timeout", millis(10, DAY_MS))
-            .unwrap_or(every_ms),
-        _ => inherit(&scopes, "connect_timeout", millis(10, DAY_MS)).unwrap_or(5000),
-    };
-    let fall = 1 + find_retries(&scopes).unwrap_or(retries);
-    let usual_ms = if kind.ends_with("_GET") { 3000 } else { 1000 };
-    let retry_ms = inherit(&scopes, "delay_before_retry", millis(0, DAY_MS)).unwrap_or(usual_ms);
-    Some(HealthCheck {
-        agent,
+    let further = probes.map(|mut probe| {
+        probe
+            .options
+            .extend(probe.port.map(|_| "check=server".to_owned()));
+        // A program that chooses its own port may get any.
+        let port = probe.port.or(target.usual_port()).unwrap_or(1);
+        FurtherCheck {
+            port: probe.write_port(port),
+            agent: probe.agent,
+            options: probe.options,
+        }
+    });
+    let check = HealthCheck {
+        agent: first.agent,
         options,
-        every_ms,
-        timeout_ms,
-        fall,
-        retry_ms,
+        further: further.collect(),
+    };
+    Some((check, timing?))
+}
+
+impl Probe {
+    /// Returns true if a server that passes this probe needs no `later` one. A ping is a matter of
+    /// the `Server` line.
+    fn covers(&self, later: &Self) -> bool {
+        let only_connects =
+            later.agent == CheckKind::BuiltIn("connect") && later.options.is_empty();
+        (self == later && self.agent != CheckKind::Missing)
+            || later.agent == CheckKind::BuiltIn("none")
+            || (only_connects && (self.udp, self.port) == (later.udp, later.port))
+    }
+
+    fn write_port(&self, port: u16) -> String {
+        format!("{}:{port}", if self.udp { "udp" } else { "tcp" })
+    }
+}
+
+impl Target {
+    /// Returns the one port that ATM checks without being told.
+    fn usual_port(self) -> Option<u16> {
+        match self.listen {
+            Listen::One(port) => self.mapped.or(Some(port)),
+            Listen::Ftp | Listen::All | Listen::Mark(_) => self.mapped,
+        }
+    }
+}
+
+/// Returns the requests of a checker. `scopes` are the checker, its server and its service.
+fn translate_checker(scopes: [&Statement; 3], target: Target) -> Vec<Probe> {
+    let [checker, real, service] = scopes;
+    let without_port = |agent| {
+        vec![Probe {
+            agent,
+            udp: target.udp,
+            port: None,
+            options: Vec::new(),
+        }]
+    };
+    let kind = checker.take(0);
+    let name = match kind {
+        "MISC_CHECK" => return without_port(translate_program(checker)),
+        "PING_CHECK" => return without_port(CheckKind::BuiltIn("none")),
+        "HTTP_GET" | "SSL_GET" => "http",
+        "SMTP_CHECK" => "smtp",
+        "DNS_CHECK" => "dns",
+        // Only the ldirectord.cf parser generates this statement: `AGENT <built-in check> [tls]`.
+        "AGENT" => checker.take(1),
+        _ => "connect",
+    };
+    let Some((name, tls_port)) = BUILT_IN_CHECKS.into_iter().find(|it| it.0 == name) else {
+        return without_port(CheckKind::Missing);
+    };
+    let Some(port) = find_port(scopes, target) else {
+        checker.used.set(0);
+        checker.todo("Left out: this check has no port. Give it one, and import again.");
+        return Vec::new();
+    };
+    let udp = checker.get("protocol", |word| Some(word == "udp"));
+    let udp = udp.unwrap_or(matches!(kind, "DNS_CHECK" | "UDP_CHECK"));
+    let requests = match kind {
+        "HTTP_GET" | "SSL_GET" => {
+            let urls = checker.list("url").into_iter();
+            Vec::from_iter(urls.map(|url| translate_url([url, checker, real, service], port)))
+        }
+        "DNS_CHECK" => vec![translate_query(checker)],
+        "UDP_CHECK" => vec![translate_datagram(checker)],
+        "AGENT" => vec![translate_exchange(checker)],
+        _ => vec![Vec::new()],
+    };
+    let tls = match kind == "SSL_GET" || (kind == "AGENT" && checker.take(2) == "tls") {
+        true => Some("tls=implicit"),
+        false => (port == tls_port && !udp).then_some("tls=none"),
+    };
+    let probes = requests.into_iter().map(|mut options| {
+        options.extend(tls.map(str::to_owned));
+        Probe {
+            agent: CheckKind::BuiltIn(name),
+            udp,
+            port: Some(port),
+            options,
+        }
+    });
+    probes.collect()
+}
+
+/// Returns the port that a checker connects to. It is that of the `real_server` line, even where
+/// clients reach another.
+fn find_port([checker, real, _]: [&Statement; 3], target: Target) -> Option<u16> {
+    for line in checker.enter("connect_ip", 2) {
+        if line.word(1) != real.word(1) {
+            line.todo(
+                "Changed: the check goes to the server's own address. If that does not answer, \
+                 write a UserCheck that asks the other one.",
+            );
+        }
+    }
+    let parse = |word: &str| u16::try_from(number(1, 65535)(word)?).ok();
+    let given = checker.get("connect_port", parse).or(parse(real.word(2)));
+    given.or(match target.listen {
+        Listen::One(port) => Some(port),
+        Listen::Ftp => Some(FTP_PORT),
+        Listen::All | Listen::Mark(_) => None,
     })
 }
 
-/// Returns the number of retries of the checker that is first in `scopes`.
-pub(crate) fn find_retries(scopes: &[&Statement]) -> Option<u32> {
-    let checker = scopes.first()?;
-    if checker.word(0).ends_with("_GET") {
-        return inherit(scopes, "retry|nb_get_retry", number(0, 99));
+fn translate_query(checker: &Statement) -> Vec<String> {
+    let name = checker.get("name", |word| {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+        (!word.is_empty() && word.chars().all(is_plain)).then(|| word.to_owned())
+    });
+    let kind = checker.get("type", |word| {
+        QUERY_TYPES
+            .into_iter()
+            .find(|it| it.eq_ignore_ascii_case(word))
+    });
+    // Only the ldirectord.cf parser generates this statement.
+    let answer = checker.get("answer", |word| quote_text(word.as_bytes()));
+    let name = name.unwrap_or_else(|| ".".to_owned());
+    if name != "." && answer.is_none() {
+        checker.todo(
+            "Changed: a server that says that the name does not exist now passes. To prevent \
+             that, name a part of the answer in expect=.",
+        );
     }
-    for line in checker.enter("nb_get_retry", 2) {
-        line.note("Left out: keepalived knows this only in HTTP_GET and SSL_GET.");
-    }
-    inherit(scopes, "retry", number(0, 99))
-}
-
-/// Returns true for a `UDP_CHECK` that sends no payload or requires no reply. The `connect` check
-/// needs both a request and a reply.
-fn is_one_way(checker: &Statement) -> bool {
-    let payload = checker.list("payload").last().copied().and_then(parse_hex);
-    checker.word(0) == "UDP_CHECK"
-        && (payload.is_none() || checker.list("require_reply").is_empty())
-}
-
-fn translate_datagram(checker: &Statement) -> Vec<String> {
-    let mut options = Vec::new();
-    for (keyword, option) in [("payload", "send"), ("require_reply", "expect")] {
-        let Some(line) = checker.find(keyword) else {
-            continue;
-        };
-        line.take(line.words.len() - 1);
-        match parse_hex(line) {
-            Some(text) => options.push(format!("{option}={text}")),
-            None if line.words.len() == 1 => {}
-            None => line.todo("Changed: any reply passes, because expect= has no wildcards."),
-        }
-    }
+    let mut options = vec![
+        format!("query={name}"),
+        format!("query-type={}", kind.unwrap_or("SOA")),
+    ];
+    options.extend(answer.map(|text| format!("expect={text}")));
     options
 }
 
-/// Converts the hexadecimal arguments of a line to a `clusterserver.conf` string.
-fn parse_hex(line: &Statement) -> Option<String> {
-    let digits = line.words[1..].concat().replace(' ', "");
-    let byte = |pair: &[u8]| {
-        let is_byte = pair.len() == 2 && pair.iter().all(u8::is_ascii_hexdigit);
-        u8::from_str_radix(std::str::from_utf8(pair).ok().filter(|_| is_byte)?, 16).ok()
+fn translate_datagram(checker: &Statement) -> Vec<String> {
+    let read = |keyword: &str| {
+        let line = checker.find(keyword)?;
+        line.take(line.words.len() - 1);
+        let text = parse_hex(line);
+        if text.is_none() && line.words.len() > 1 {
+            line.todo(
+                "Left out: a text has no wildcards, and at most 400 bytes here. Write a fixed part \
+                 of it in send= or expect=.",
+            );
+        }
+        text
     };
-    let bytes: Option<Vec<u8>> = digits.as_bytes().chunks(2).map(byte).collect();
-    quote_text(&bytes?)
+    let (request, reply) = (read("payload"), read("require_reply"));
+    if checker.peek("require_reply").is_none() {
+        for line in checker.list("payload") {
+            line.note("Left out: an empty datagram shows as well whether the port is open.");
+        }
+        return Vec::new();
+    }
+    // keepalived sends arbitrary bytes if there is no payload.
+    let send = format!("send={}", request.as_deref().unwrap_or("ping"));
+    let expect = reply.map(|text| format!("expect={text}"));
+    [send].into_iter().chain(expect).collect()
 }
 
-/// Translates a `regex` that matches only a literal string, and returns the string in quotes.
-fn translate_regex(owner: &Statement) -> Option<String> {
-    let line = owner.find("regex")?;
-    let mut characters = line.word(1).bytes();
-    let mut text = Vec::new();
-    while let Some(character) = characters.next() {
-        text.push(match character {
-            b'\\' => characters.next().filter(u8::is_ascii_punctuation)?,
-            special if b"^$.[|()?*+{".contains(&special) => return None,
-            plain => plain,
-        });
-    }
-    if !owner.list("regex_no_match|regex_options").is_empty() {
-        return None;
-    }
-    let text = quote_text(&text)?;
-    line.take(1);
-    Some(text)
+/// Converts the hexadecimal arguments of a line to a `clusterserver.conf` string. The last digit of
+/// a word of odd length is a byte by itself.
+fn parse_hex(line: &Statement) -> Option<String> {
+    let byte = |pair: &[u8]| {
+        let mut digits = pair.iter().map(|digit| char::from(*digit).to_digit(16));
+        u8::try_from(digits.try_fold(0, |sum, digit| Some(sum * 16 + digit?))?).ok()
+    };
+    let words = line.words[1..].iter().flat_map(|it| it.split_whitespace());
+    let bytes = words.flat_map(|word| word.as_bytes().chunks(2)).map(byte);
+    quote_text(&bytes.collect::<Option<Vec<u8>>>()?)
 }
 
 /// Translates the request and the expected reply of ldirectord's `simpletcp`.
@@ -231,69 +312,23 @@ fn translate_exchange(checker: &Statement) -> Vec<String> {
 }
 
 fn translate_program(checker: &Statement) -> CheckKind {
+    let user = checker.get("user", parse_name);
     let Some(command) = checker.find("misc_path") else {
         return CheckKind::Missing;
     };
     let Some(path) = parse_path(command.word(1)).filter(|_| command.words.len() == 2) else {
-        command.todo("Left out: a Check is an absolute path, without arguments of its own.");
+        command.todo(
+            "Left out: a Check has no arguments of its own. Put this command into a script, with \
+             $1 for the server's address and $2 for its port, and name that in the UserCheck.",
+        );
         return CheckKind::Missing;
     };
     command.todo(
         "Changed: a Check gets ADDRESS PORT SOCKTYPE as arguments, and must exit with 0 or 1. It \
          runs as nobody, unless it has user= and `programs` in atmd.toml lists it.",
     );
-    match checker.get("user", parse_name) {
+    match user {
         Some(user) => CheckKind::Program(format!("{path} user={user}")),
         None => CheckKind::Program(path),
     }
-}
-
-fn translate_url([checker, real, service]: [&Statement; 3]) -> Vec<String> {
-    let url = checker.list("url").first().copied().unwrap_or(checker);
-    url.take(0);
-    let path = url
-        .get("path", parse_path)
-        .map(|path| format!("agent-path={path}"));
-    let host = inherit(&[url, checker, real, service], "virtualhost", parse_name);
-    if host.is_some() {
-        checker.enter("enable_sni", 1);
-    }
-    let mut statuses = Vec::new();
-    for line in url.list("status_code") {
-        let parsed: Option<Vec<_>> = line.words[1..]
-            .iter()
-            .map(|word| parse_statuses(word))
-            .collect();
-        match parsed.map(|lists| lists.concat()) {
-            Some(more) if statuses.len() + more.len() <= 16 => {
-                line.take(line.words.len());
-                statuses.extend(more);
-            }
-            _ => line.todo("Left out: expect= takes up to 16 statuses and classes such as 2xx."),
-        }
-    }
-    if statuses.is_empty() {
-        statuses.push("2xx".to_owned());
-    }
-    let expect = Some(format!("expect={}", statuses.join(",")));
-    let host = host.map(|host| format!("server-name={host}"));
-    let body = translate_regex(url).map(|text| format!("expect-body={text}"));
-    [path, host, expect, body].into_iter().flatten().collect()
-}
-
-/// Parses an HTTP status or a range of statuses. For example, `200-301` becomes `2xx`, `300` and
-/// `301`.
-fn parse_statuses(word: &str) -> Option<Vec<String>> {
-    let (first, last) = word.split_once('-').unwrap_or((word, word));
-    let mut next = number(100, 599)(first)?;
-    let (last, mut statuses) = (number(next, 599)(last)?, Vec::new());
-    while next <= last {
-        let (status, step) = match next % 100 {
-            0 if next + 99 <= last => (format!("{}xx", next / 100), 100),
-            _ => (next.to_string(), 1),
-        };
-        statuses.push(status);
-        next += step;
-    }
-    Some(statuses)
 }

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use crate::addresses::Addresses;
 use crate::comments::{self, TODO, todo_comment, wrap};
+use crate::hosts::to_bits;
 use crate::programs::{DIRECTORY, Programs};
 use crate::routers::{self, Line, Router};
-use crate::service::{Farm, OWN_PORTS, VirtualHostKey, to_bits};
+use crate::service::{Farm, OWN_PORTS, find_protocol};
 use crate::statement::{Statement, parse_name};
 use crate::tracks::{self, ASSUMPTION, Tracks};
 use crate::units::Unit;
@@ -16,11 +17,14 @@ use crate::{Error, Imported, Origin, Source, mail};
 
 const HEADER: &str =
     "# Made by `atmctl config import`. Resolve each TODO, then run `atmctl config check`.\n";
-const FIREWALL: &str = "
-# Unlike with IPVS, the routers' firewall does not see the packets of these services. If it admits
-# only some clients, add `allow=NETWORKS` to the Service line. `atmctl client block` bans a client.";
-/// The maximum number of VRRP instances. Equals the limit on virtual addresses.
-const INSTANCES_MAX: usize = 256;
+const OWNERSHIP: &str = "\
+# The ATMs bring up the virtual addresses, so remove them from Pacemaker, Heartbeat or the host's
+# network configuration when you switch over.\n";
+/// The maximum number of VRRP instances, each of which has an address.
+const INSTANCES_MAX: usize = conf::VIRTUAL_ADDRESSES_MAX;
+/// The length at which a list for atmd.toml continues on the next line, since a comment too must
+/// fit into [`conf::LINE_BYTES_MAX`].
+const LIST_BYTES_MAX: usize = 3000;
 
 pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, Error> {
     for Source { root, .. } in sources {
@@ -38,7 +42,7 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
     let mut routers = Router::read_all(sources);
     find_own_addresses(&mut routers);
     let addresses = Addresses::read(&routers)?;
-    let (farm, mut checks) = translate_services(&routers, &addresses)?;
+    let (farm, mut checks) = translate_services(origin, &routers, &addresses)?;
     // In a cloud, a script may move the address at the provider.
     let mut instances = routers.iter().flat_map(|router| &router.instances);
     let has_script = instances.any(|it| !it.list("notify|notify_master").is_empty());
@@ -54,7 +58,7 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
     let leading = routers.iter().find_map(Router::leading);
     let pool = leading.and_then(|instance| parse_name(instance.word(1)));
     let pool = pool.as_deref().unwrap_or("ATMs");
-    let has_nat = farm.servers.keys().any(|server| server.method == "nat");
+    let has_nat = farm.servers.behind_nat().next().is_some();
     let mut units = Unit::find_all(&routers, has_nat);
     // A single unit follows the active ATM, so its lines go outside the virtual hosts.
     let is_split = units.len() > 1;
@@ -102,8 +106,14 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
         routers::merge(&notify),
     );
     let checks = routers::merge(&checks);
+    let is_virtual = |host: &conf::HostAddr| farm.hosts.contains_key(&host.clone().into());
     let source = [
         HEADER,
+        if origin == Origin::Keepalived {
+            ""
+        } else {
+            OWNERSHIP
+        },
         &write_settings(&routers, &addresses.interfaces, &programs),
         &routers::merge(&mail_settings),
         if notify.is_empty() { "" } else { "\n" },
@@ -114,19 +124,17 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
         ),
         &write_block("NAT", &addresses.write_gateways(&farm)),
         &farm.user_checks,
-        if farm.services.is_empty() {
-            ""
-        } else {
-            FIREWALL
-        },
-        &write_block("Services", &farm.services),
-        &write_servers(&farm),
+        &write_block("Services", &farm.write_services()),
+        &write_block("Servers", &farm.servers.write(is_virtual)),
         &farm.pools,
         &addresses.write_hosts(origin, &farm, &units),
     ]
     .concat();
     let (mut source, gaps) = mark_errors(&source);
     let differences = comments::append_differences(sources, &mut source);
+    if source.len() > conf::FILE_BYTES_MAX {
+        return Err(Error::too_large(&sources[0].root.place));
+    }
     let todo = source
         .lines()
         .filter(|line| line.trim_start().starts_with(TODO))
@@ -159,11 +167,14 @@ fn find_own_addresses(routers: &mut [Router<'_>]) {
 /// Translates each `virtual_server` once, even if several routers define it. Also returns each
 /// router's `Track` lines, which replace services whose only server is that router.
 fn translate_services<'a>(
+    origin: Origin,
     routers: &[Router<'a>],
     addresses: &Addresses<'_>,
 ) -> Result<(Farm, Vec<Vec<Line<'a>>>), Error> {
-    let (mut farm, mut checks) = (Farm::default(), Vec::new());
-    farm.routers = own_addresses(routers);
+    let (mut farm, mut checks) = (Farm::new(origin, routers::atm_names(routers)), Vec::new());
+    for router in routers {
+        farm.timeouts.read(router.root());
+    }
     let mut known: BTreeMap<_, Vec<&Statement>> = BTreeMap::new();
     for router in routers {
         let mut lines = Vec::new();
@@ -177,7 +188,7 @@ fn translate_services<'a>(
                 lines.extend(tracks::translate_own_server(block, real));
                 continue;
             }
-            let protocol = block.peek("protocol").unwrap_or("tcp").to_lowercase();
+            let protocol = find_protocol(block);
             let copies = known
                 .entry((&block.words, protocol, block.peek("ip_family")))
                 .or_default();
@@ -214,7 +225,14 @@ fn compare_copy(first: &Statement, copy: &Statement) {
             "Left out: the router with the highest priority lacks this, or has other settings.",
         ),
     ] {
-        let differs = |line: &&Statement| !other.block.iter().any(|other| other.equals(line));
+        let mut by_words: BTreeMap<_, Vec<&Statement>> = BTreeMap::new();
+        for line in &other.block {
+            by_words.entry(&line.words).or_default().push(line);
+        }
+        let differs = |line: &&Statement| {
+            let mut alike = by_words.get(&line.words).into_iter().flatten();
+            !alike.any(|other| other.equals(line))
+        };
         one.block
             .iter()
             .filter(differs)
@@ -289,10 +307,11 @@ fn write_settings(
     let mut lines = String::new();
     if interfaces.iter().any(|list| *list != interfaces[0]) {
         for (router, list) in routers.iter().zip(interfaces) {
-            lines += &format!("#   interfaces = {list:?}  # only on {}\n", router.label());
+            let list = write_list("interfaces", list);
+            lines += &format!("{list}  # only on {}\n", router.label());
         }
     } else if !interfaces[0].is_empty() {
-        lines += &format!("#   interfaces = {:?}\n", interfaces[0]);
+        lines += &(write_list("interfaces", &interfaces[0]) + "\n");
     }
     let paths = programs.listed.iter().map(String::as_str);
     let paths = paths.filter(|path| {
@@ -300,7 +319,7 @@ fn write_settings(
     });
     let paths: Vec<&str> = [DIRECTORY].into_iter().chain(paths).collect();
     if paths.len() > 1 {
-        lines += &format!("#   programs = {paths:?}\n");
+        lines += &(write_list("programs", &paths) + "\n");
     }
     if !lines.is_empty() {
         lines.insert_str(
@@ -308,15 +327,9 @@ fn write_settings(
             "# Put this into /etc/clusterserver/atmd.toml on each ATM:\n",
         );
     }
-    if interfaces
-        .iter()
-        .any(|list| list.len() > conf::INTERFACES_MAX)
-    {
-        let most = conf::INTERFACES_MAX;
-        let request = format!(
-            "{TODO} atmd takes at most {most} interfaces. Split the instances among several clusters."
-        );
-        lines += &wrap("", &request);
+    if let Some(why) = (interfaces.iter()).find_map(|list| conf::check_interfaces(list).err()) {
+        let remedy = "Correct the list, or split the instances among several clusters";
+        lines += &wrap("", &format!("{TODO} atmd refuses these {why}. {remedy}."));
     }
     if programs.has_scripts {
         let mut advice = "# Only root may be able to change the scripts, and none may rely on \
@@ -344,30 +357,20 @@ fn write_block(keyword: &str, lines: &str) -> String {
     }
 }
 
-fn write_servers(farm: &Farm) -> String {
-    let mut lines = String::new();
-    for (key, server) in &farm.servers {
-        let mut host = key.address.to_string();
-        if key.address.is_loopback()
-            || farm
-                .hosts
-                .contains_key(&VirtualHostKey::Address(key.address))
-        {
-            lines +=
-                &todo_comment("Write the host's own address, at which the other hosts reach it.");
-            host = "<address>".to_owned();
+/// Writes a list of atmd.toml as a comment, without the last line feed.
+fn write_list(key: &str, items: &[impl AsRef<str>]) -> String {
+    let (mut text, mut start) = (format!("#   {key} = ["), 0);
+    for (index, item) in items.iter().enumerate() {
+        if text.len() - start > LIST_BYTES_MAX {
+            start = text.len();
+            text += ",\n#     ";
+        } else if index > 0 {
+            text += ", ";
         }
-        let port = key
-            .port
-            .map(|port| format!(" port={port}"))
-            .unwrap_or_default();
-        let ping = if server.ping { "" } else { " noping" };
-        lines += &format!(
-            "  Server {} {host} {}{port}{ping}\n",
-            server.name, key.method
-        );
+        let escaped = item.as_ref().replace('\\', r"\\").replace('"', "\\\"");
+        text += &format!("\"{escaped}\"");
     }
-    write_block("Servers", &lines)
+    text + "]"
 }
 
 /// Puts a TODO above each line that `config check` rejects, unless the line has a placeholder.
@@ -385,19 +388,16 @@ fn mark_errors(source: &str) -> (String, usize) {
     // Fill in the placeholders first, because some checks run only if every line parses.
     let mut filled = String::new();
     for (index, line) in lines.iter().enumerate() {
-        let mut comment = lines[..index]
-            .iter()
-            .rev()
-            .take_while(|it| it.contains('#'));
-        let is_ipv6 = comment.any(|it| it.contains("IPv6 gateway"));
+        let comment = lines[..index].iter().rev();
+        let mut comment = comment.take_while(|it| it.trim_start().starts_with('#'));
         filled += &match gaps.contains(&index) {
-            true => fill_placeholder(line, index, is_ipv6),
+            true => fill_placeholder(line, index, comment.any(|it| it.contains("IPv6 gateway"))),
             false => (*line).to_owned(),
         };
         filled += "\n";
     }
     let mut todo = BTreeMap::new();
-    for problem in conf::check("import", &filled).diagnostics {
+    for problem in conf::check("import", &filled).for_new_version().diagnostics {
         let index = problem.line.saturating_sub(1);
         if problem.code == conf::Code::PortsUnknown {
             todo.entry(index).or_insert_with(|| {
@@ -434,7 +434,7 @@ fn fill_placeholder(line: &str, index: usize, is_ipv6: bool) -> String {
         false => format!("198.18.{}.{}", index / 250 % 250, index % 250 + 1),
     };
     line.replace("<address>", &address)
-        .replace("<protocol:ports>", "tcp:1")
+        .replace(":ports>", ":1")
         .replace("<script>", &format!("/script-{index}"))
         .replace("<program>", "/program")
         .replace(['<', '>'], "")

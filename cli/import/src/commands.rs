@@ -185,7 +185,8 @@ fn translate_curl(arguments: &[&str]) -> Option<BuiltInCheck> {
         _ => return None,
     };
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let host = host.replacen("localhost", "127.0.0.1", 1);
+    // curl sends a name, even `localhost`, as the Host header. The built-in check sends
+    // an address.
     let address: SocketAddr = host
         .parse()
         .or_else(|_| format!("{host}:{port}").parse())

@@ -4,70 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Source;
-use crate::statement::{Remark, Statement, parse_name};
+use crate::reasons::{find_reason, is_not_needed};
+use crate::statement::{QUOTE_MAX, Remark, Statement};
 
 pub(crate) const TODO: &str = "# TODO:";
 const COLUMNS: usize = 100;
-/// The maximum length of a quoted statement, in characters. This keeps the comment within the
-/// 4096-byte line limit of `clusterserver.conf`.
-const QUOTE_MAX: usize = 500;
-
-/// Keywords that can be omitted without affecting clients or scripts. They tune VRRP or the old
-/// daemon's process and log, or enable something that ATM always does. A trailing `*` is a
-/// wildcard.
-const NOT_NEEDED: &str = "\
-    alpha auth_pass auth_type authentication autoreload check_unicast_src checker_no_swap \
-    checker_priority cleanstop debug dynamic_interfaces enable_script_security fork garp_* gna_* \
-    higher_prio_send_advert init_fail linkbeat_* logfile lower_prio_no_advert lvs_flush* lvs_id \
-    lvs_sync_daemon* max_auto_priority mcast_dst_ip nat_mask native_ipv6 notification_email* \
-    omega process_names promote_secondaries router_id script_user skip_check_adv_addr \
-    smtp_connect_timeout smtp_helo_name smtp_server supervised unicast_ttl use_pid_dir version \
-    virtual_router_id vrrp_check_unicast_src vrrp_garp_* vrrp_gna_* vrrp_higher_prio_send_advert \
-    vrrp_ipsets vrrp_iptables vrrp_lower_prio_no_advert vrrp_mcast_group* vrrp_no_swap \
-    vrrp_priority vrrp_rt_priority vrrp_skip_check_adv_addr vrrp_version warmup";
-
-/// Reasons for leaving out a statement, keyed by keyword prefixes. The first match wins.
-const REASONS: &[(&str, &str)] = &[
-    (
-        "include",
-        "no file matches. Import on the host that has the files.",
-    ),
-    (
-        "smtp_alert emailalert",
-        "the Notify program /usr/share/atm/notify/mail reports on all servers or on none.",
-    ),
-    (
-        "notify_up notify_down quorum_ fallbackcommand",
-        "a Notify program with events= learns about servers.",
-    ),
-    (
-        "track_ vrrp_track",
-        "`Track program` can run a script that checks this.",
-    ),
-    (
-        "use_vmac vmac_ use_ipvlan",
-        "there is no virtual MAC address. A failover announces that of the new ATM.",
-    ),
-    (
-        "dont_track_primary",
-        "an ATM whose link is down is never active.",
-    ),
-    ("static_", "set these in the host's network configuration."),
-    ("virtual_server_group", "no service uses this group."),
-    (
-        "digest regex",
-        "expect-body= looks for a fixed text. A UserCheck can judge the page in other ways.",
-    ),
-    (
-        "url HTTP_GET SSL_GET TCP_CHECK SMTP_CHECK DNS_CHECK MISC_CHECK",
-        "a service has one check.",
-    ),
-    (
-        "login passwd",
-        "put the name and password into a file for agent-login=.",
-    ),
-    ("ops", "per-packet needs UDP, and direct or tunnel."),
-];
+/// The maximum number of statements below one comment. A remark on each of thousands of servers
+/// would make the file too large.
+const QUOTES_MAX: usize = 100;
 
 /// Returns a TODO comment to place above a line that the operator must complete.
 pub(crate) fn todo_comment(request: &str) -> String {
@@ -91,7 +35,7 @@ pub(crate) fn wrap(indent: &str, comment: &str) -> String {
 /// Appends comments that quote every statement with a remark or an untranslated word, grouped by
 /// reason. Returns the number of such statements.
 pub(crate) fn append_differences(sources: &[Source], text: &mut String) -> usize {
-    let mut quotes: BTreeMap<Remark, String> = BTreeMap::new();
+    let mut quotes: BTreeMap<Remark, Vec<String>> = BTreeMap::new();
     let (mut quoted, mut not_needed) = (BTreeSet::new(), BTreeSet::new());
     let statements = sources.iter().flat_map(|source| &source.root.block);
     let mut pending: Vec<&Statement> = statements.rev().collect();
@@ -99,7 +43,7 @@ pub(crate) fn append_differences(sources: &[Source], text: &mut String) -> usize
         let (used, keyword) = (statement.used.get(), statement.word(0));
         let mut remarks = statement.remarks.take();
         if used == 0 && remarks.is_empty() {
-            if is_not_needed(keyword) {
+            if is_not_needed(statement) {
                 not_needed.insert(keyword);
             } else {
                 remarks.insert(Remark::Todo(format!("Left out: {}", find_reason(keyword))));
@@ -107,7 +51,8 @@ pub(crate) fn append_differences(sources: &[Source], text: &mut String) -> usize
         } else if used > 0 {
             pending.extend(statement.block.iter().rev());
             if used < statement.words.len() {
-                let why = "Left out: the options at the end of the line.";
+                let why = "Left out: the options at the end of the line. If they matter, look for \
+                           a replacement in CONFIGURATION.md.";
                 remarks.insert(Remark::Todo(why.to_owned()));
             }
         }
@@ -116,7 +61,7 @@ pub(crate) fn append_differences(sources: &[Source], text: &mut String) -> usize
             // servers.
             let quote = quote(statement);
             if quoted.insert((quote.clone(), remark.clone())) {
-                quotes.entry(remark).or_default().push_str(&quote);
+                quotes.entry(remark).or_default().push(quote);
             }
         }
     }
@@ -125,7 +70,11 @@ pub(crate) fn append_differences(sources: &[Source], text: &mut String) -> usize
             Remark::Todo(why) => format!("{TODO} {why}"),
             Remark::Note(why) => format!("# {why}"),
         };
-        text.extend(["\n", &wrap("", &comment), &quotes]);
+        text.extend(["\n", &wrap("", &comment)]);
+        text.extend(quotes.iter().take(QUOTES_MAX).map(String::as_str));
+        if quotes.len() > QUOTES_MAX {
+            *text += &format!("#   and {} more\n", quotes.len() - QUOTES_MAX);
+        }
     }
     if !not_needed.is_empty() {
         let has_password = not_needed.iter().any(|word| word.starts_with("auth"));
@@ -139,25 +88,6 @@ pub(crate) fn append_differences(sources: &[Source], text: &mut String) -> usize
     }
     let statements: BTreeSet<String> = quoted.into_iter().map(|(quote, _)| quote).collect();
     statements.len()
-}
-
-fn is_not_needed(keyword: &str) -> bool {
-    parse_name(keyword).is_some()
-        && NOT_NEEDED
-            .split(' ')
-            .any(|known| match known.strip_suffix('*') {
-                Some(start) => keyword.starts_with(start),
-                None => keyword == known,
-            })
-}
-
-fn find_reason(keyword: &str) -> &'static str {
-    let matches = |starts: &str| starts.split(' ').any(|start| keyword.starts_with(start));
-    let found = REASONS.iter().find(|(starts, _)| matches(starts));
-    found.map_or(
-        "this has no equivalent, or no effect where it stands.",
-        |(_, why)| *why,
-    )
 }
 
 /// Quotes a statement in a comment. Nested blocks and passwords are omitted, because anyone with

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::path::Path;
 
+use crate::include::{Includes, WILDCARDS};
+use crate::input::{self, BYTES_MAX};
 use crate::statement::Statement;
-use crate::{BYTES_MAX, Error, ROUTERS_MAX, Source};
+use crate::{Error, ROUTERS_MAX, Source, ignored};
 
 /// The nesting limit for includes, blocks and parameters. Real files need about five levels.
 const DEPTH_MAX: usize = 16;
-/// The maximum number of included files. It is high enough for one file per server.
-const FILES_MAX: usize = 4096;
+const TOO_LARGE: &str = "includes and parameters make more than 4 MiB";
 const INCLUDES: [&str; 6] = [
     "include", "includer", "includem", "includew", "includeb", "includea",
 ];
@@ -26,7 +27,7 @@ struct KeepalivedParser {
     /// name.
     host: Option<String>,
     hosts: BTreeSet<String>,
-    files: usize,
+    includes: Includes,
     bytes: usize,
 }
 
@@ -63,6 +64,7 @@ fn parse_for(
         return Err(Error::at(&parser.current.place, "this block has no `}`"));
     }
     parser.current.place = format!("{}:1", file.display());
+    ignored::disable(&mut parser.current);
     let source = Source {
         host: parser.host,
         ..Source::new(file, parser.current)
@@ -76,7 +78,9 @@ impl KeepalivedParser {
         for (index, line) in text.lines().enumerate() {
             let place = format!("{}:{}", file.display(), index + 1);
             let fail = |why: &str| Error::at(&place, why);
-            let Some(line) = self.apply_conditions(strip_comment(line).trim()) else {
+            let line = strip_comment(line);
+            input::check_characters(&place, line)?;
+            let Some(line) = self.apply_conditions(line.trim()) else {
                 continue;
             };
             if line.starts_with('~') || line.ends_with('\\') {
@@ -122,7 +126,7 @@ impl KeepalivedParser {
             return Err("a parameter refers to itself, or is nested more than 16 deep");
         }
         if self.bytes > BYTES_MAX {
-            return Err("includes and parameters make more than 4 MiB");
+            return Err(TOO_LARGE);
         }
         let mut parts = line.split('$');
         let mut result = parts.next().unwrap_or_default().to_owned();
@@ -154,51 +158,45 @@ impl KeepalivedParser {
                 "a file includes itself, or is nested more than 16 deep",
             ));
         }
-        if pattern.contains('{') || pattern.contains("**") {
-            return Err(fail("only the wildcards *, ? and [] are supported"));
-        }
-        let folder = from.parent().unwrap_or(from).to_string_lossy();
-        let full = Path::new(&glob::Pattern::escape(&folder)).join(pattern);
-        let paths = glob::glob(&full.to_string_lossy()).map_err(|error| fail(error.msg))?;
-        let is_hidden = |path: &Path| {
-            path.file_name()
-                .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
-        };
-        let before = self.files;
-        for path in paths {
-            let path = path.map_err(|error| fail(&error.to_string()))?;
-            if path.is_dir() || (is_hidden(&path) && !is_hidden(&full)) {
-                continue;
-            }
-            self.files += 1;
-            if self.files > FILES_MAX {
-                return Err(fail("more than 4096 files are included"));
-            }
-            if !path.is_file() {
-                return Err(fail(&format!("{} is not a regular file", path.display())));
-            }
-            let text = crate::read(&path).map_err(|error| fail(&error.to_string()))?;
-            self.read_file(&path, &text, depth + 1)?;
-        }
-        if self.files == before {
-            if !pattern.contains(['*', '?', '[']) {
+        let found = self.includes.find(from.parent().unwrap_or(from), pattern);
+        let paths = found.map_err(|why| fail(&why))?;
+        if paths.is_empty() {
+            if !pattern.contains(WILDCARDS) {
                 return Err(fail("there is no such file"));
             }
             self.push(place, vec!["include".to_owned(), pattern.to_owned()]);
+        }
+        for path in paths {
+            // Without a folder, a file named `-` would be taken for stdin.
+            let named = Path::new(".").join(&path);
+            let text = input::read(&named).map_err(|error| fail(&error.to_string()))?;
+            if self.bytes + text.len() > BYTES_MAX {
+                return Err(fail(TOO_LARGE));
+            }
+            self.read_file(&path, &text, depth + 1)?;
         }
         Ok(())
     }
 
     fn read_line(&mut self, place: &str, line: &str) -> Result<(), &'static str> {
-        let (mut rest, mut words) = (line.trim_start(), Vec::new());
+        let (mut rest, mut words) = (line.trim_start(), Vec::<String>::new());
         while !rest.is_empty() {
             let length = if rest.starts_with('{') {
+                let before = &line[..line.len() - rest.len()];
+                let is_glued = matches!(&words[..], [word] if before.ends_with(word.as_str()));
                 self.push(place, mem::take(&mut words));
                 let opened = self
                     .current
                     .block
                     .pop()
                     .ok_or("this `{` follows no keyword")?;
+                if is_glued {
+                    opened.todo(
+                        "Changed: without a space before its {, keepalived did not know this \
+                         keyword, and may have skipped the lines after its block too. Now they \
+                         apply. Compare with `ipvsadm -Ln` and the old log.",
+                    );
+                }
                 self.outer.push(mem::replace(&mut self.current, opened));
                 if self.outer.len() > DEPTH_MAX {
                     return Err("blocks are nested more than 16 deep");

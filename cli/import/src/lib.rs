@@ -10,14 +10,24 @@ mod cluster;
 mod commands;
 mod comments;
 mod endpoint;
+mod hosts;
+mod http_check;
+mod ignored;
+mod include;
+mod input;
 mod ipvsadm;
 mod keepalived;
 mod ldirectord;
 mod mail;
+mod ports;
 mod programs;
+mod reasons;
 mod routers;
+mod scheduling;
+mod servers;
 mod service;
 mod statement;
+mod timing;
 mod tracks;
 mod units;
 
@@ -25,15 +35,11 @@ mod units;
 #[cfg(test)]
 use bolero as _;
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use statement::Statement;
 
-/// The maximum input size in bytes, after expanding includes and parameters. This is generous,
-/// since a valid `clusterserver.conf` is at most 1 MiB.
-const BYTES_MAX: usize = 4 << 20;
 /// The maximum number of routers. Equals the limit on `AddAtm` lines.
 const ROUTERS_MAX: usize = 7;
 
@@ -44,7 +50,7 @@ pub enum Origin {
     Keepalived,
     /// An `ldirectord.cf`.
     Ldirectord,
-    /// The output of `ipvsadm -S`.
+    /// The output of `ipvsadm -S`, or other commands that `ipvsadm -R` takes.
     Ipvsadm,
 }
 
@@ -84,6 +90,10 @@ impl Error {
             why: why.into(),
         }
     }
+
+    fn too_large(place: &str) -> Self {
+        Self::at(place, "the result would have more than 1 MiB")
+    }
 }
 
 /// The configuration of one router.
@@ -111,7 +121,7 @@ pub fn translate(origin: Origin, files: &[impl AsRef<Path>]) -> Result<Imported,
     let mut sources = Vec::new();
     for file in files.iter().take(ROUTERS_MAX + 1) {
         let file = file.as_ref();
-        let text = read(file)?;
+        let text = input::read(file)?;
         sources.extend(match origin {
             Origin::Keepalived => keepalived::parse(file, &text)?,
             Origin::Ldirectord => vec![Source::new(file, ldirectord::parse(file, &text)?)],
@@ -122,27 +132,4 @@ pub fn translate(origin: Origin, files: &[impl AsRef<Path>]) -> Result<Imported,
         return Err(Error::Routers);
     }
     cluster::translate(origin, &sources)
-}
-
-fn read(file: &Path) -> Result<String, Error> {
-    Ok(read_exactly(file)?.replace('\u{feff}', ""))
-}
-
-/// Like [`read`], but keeps a byte order mark.
-fn read_exactly(file: &Path) -> Result<String, Error> {
-    let (mut bytes, limit) = (Vec::new(), BYTES_MAX as u64 + 1);
-    let length = match file == Path::new("-") {
-        true => io::stdin().take(limit).read_to_end(&mut bytes),
-        false => File::open(file).and_then(|open| open.take(limit).read_to_end(&mut bytes)),
-    };
-    let source = match length {
-        // Old files have comments in various encodings, so tolerate invalid UTF-8.
-        Ok(..=BYTES_MAX) => return Ok(String::from_utf8_lossy(&bytes).into_owned()),
-        Ok(_) => io::Error::other("it has more than 4 MiB"),
-        Err(error) => error,
-    };
-    Err(Error::File {
-        file: file.display().to_string(),
-        source,
-    })
 }

@@ -37,8 +37,20 @@ pub(crate) fn translate<'a>(router: &Router<'a>, has_checks: bool) -> Option<Mai
     let alerts: Vec<bool> = owners
         .map(|one| switch(one, "smtp_alert").unwrap_or(default))
         .collect();
-    let reports_servers = global("smtp_alert_checker").or(common).unwrap_or(true) && has_checks;
-    let (relay, list) = (find("smtp_server")?, find("notification_email")?);
+    let services = router.root().list("virtual_server").into_iter();
+    let scopes = services.flat_map(|it| [it].into_iter().chain(it.list("real_server")));
+    let own = Vec::from_iter(scopes.flat_map(|scope| scope.list("smtp_alert")));
+    let is_on = |line: &Statement| parse_switch(line.word(1)) == Some(true);
+    let is_default = global("smtp_alert_checker").or(common).unwrap_or(true)
+        && global("no_checker_emails") != Some(true);
+    let reports_servers = has_checks && (is_default || own.iter().any(|it| is_on(it)));
+    let route = find("smtp_server").zip(find("notification_email"));
+    for line in own {
+        if route.is_none() || !reports_servers || is_on(line) {
+            line.take(1);
+        }
+    }
+    let (relay, list) = route?;
     let recipients: Vec<&String> = list.block.iter().flat_map(|line| &line.words).collect();
     if recipients.is_empty() || !(reports_servers || alerts.contains(&true)) {
         return None;

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use crate::commands::{self, file_name, is_shell};
 use crate::comments::{TODO, wrap};
+use crate::input;
 use crate::routers::{Line, Router};
 use crate::statement::{Statement, parse_name, parse_path, quote_text};
 
@@ -277,7 +278,7 @@ fn write_arguments(arguments: &[String]) -> Option<String> {
 fn names_provider(command: &str) -> bool {
     const NAMES: &str = "aws ec2 eip hcloud hetzner gcloud az azure oci aliyun doctl ovh";
     let script = Path::new(command.split_whitespace().next().unwrap_or_default());
-    let text = script.is_file().then(|| crate::read(script).ok()).flatten();
+    let text = script.is_file().then(|| input::read(script).ok()).flatten();
     let text = format!("{command} {}", text.unwrap_or_default()).to_lowercase();
     let mut words = text.split(|it: char| !it.is_ascii_alphanumeric());
     text.contains("169.254.169.254") || words.any(|word| NAMES.split(' ').any(|it| it == word))
@@ -286,26 +287,23 @@ fn names_provider(command: &str) -> bool {
 /// Adds a TODO if the script exists on this host and appears to do something that will not work
 /// under ATM.
 fn review_script(script: &Path, line: &Statement) {
-    let text = script
-        .is_file()
-        .then(|| crate::read_exactly(script).ok())
-        .flatten();
-    let can_start = |text: &String| text.starts_with("#!") || text.starts_with("\x7fELF");
-    let has_dos_line = |text: &String| {
-        text.starts_with("#!") && text.split('\n').next().is_some_and(|it| it.ends_with('\r'))
+    let bytes = script.is_file().then(|| input::read_bytes(script).ok());
+    let Some(bytes) = bytes.flatten() else {
+        return;
     };
-    if text.as_ref().is_some_and(has_dos_line) {
+    let (text, has_interpreter) = (conf::decode(&bytes), bytes.starts_with(b"#!"));
+    if has_interpreter && text.split('\n').next().is_some_and(|it| it.ends_with('\r')) {
         line.todo(
             "This script has DOS line endings, so it cannot be started. Convert it, and test it.",
         );
-    } else if text.as_ref().is_some_and(|text| !can_start(text)) {
+    } else if !has_interpreter && !bytes.starts_with(b"\x7fELF") {
         line.todo(
             "This script does not begin with #!, so it cannot be started. keepalived may have \
              counted that as a success. Add the line or remove what precedes it, such as a byte \
              order mark, and test the script.",
         );
     }
-    for code in text.iter().flat_map(|text| text.lines()) {
+    for code in text.lines() {
         let has_all_arguments = ["$#", "$@", "$*"].iter().any(|all| code.contains(all));
         let code = code.split('#').next().unwrap_or_default();
         let has = |words: &[&str]| words.iter().any(|word| code.contains(word));

@@ -1,7 +1,7 @@
 //! Combines the files of the routers: their addresses and order, and the lines that they share.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::Source;
@@ -22,6 +22,10 @@ pub(crate) struct Router<'a> {
     pub(crate) instances: Vec<&'a Statement>,
     pub(crate) address: Option<IpAddr>,
     peers: Vec<IpAddr>,
+    /// The instances of each `virtual_router_id`, in the order of the file.
+    pub(crate) by_id: BTreeMap<Option<&'a str>, Vec<&'a Statement>>,
+    /// The sync group of each instance, by the instance's name.
+    groups: BTreeMap<&'a str, &'a Statement>,
 }
 
 /// A translated line of one router.
@@ -71,6 +75,17 @@ impl<'a> Router<'a> {
     /// addresses.
     fn read(source: &'a Source, leading: Option<&Statement>) -> Self {
         let mut instances = source.root.enter("vrrp_instance", 2);
+        let (mut by_id, mut groups) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        for &instance in &instances {
+            let id = instance.peek("virtual_router_id");
+            by_id.entry(id).or_default().push(instance);
+        }
+        for group in source.root.list("vrrp_sync_group") {
+            let members = group.list("group").into_iter().flat_map(|list| &list.block);
+            for name in members.flat_map(|line| &line.words) {
+                groups.entry(name.as_str()).or_insert(group);
+            }
+        }
         instances.sort_by_key(|instance| match leading {
             Some(leading) => {
                 instance.peek("virtual_router_id") != leading.peek("virtual_router_id")
@@ -99,6 +114,8 @@ impl<'a> Router<'a> {
             instances,
             address,
             peers,
+            by_id,
+            groups,
         }
     }
 
@@ -118,13 +135,7 @@ impl<'a> Router<'a> {
 
     /// Returns the sync group of an instance.
     pub(crate) fn group_of(&self, instance: &Statement) -> Option<&'a Statement> {
-        self.root()
-            .list("vrrp_sync_group")
-            .into_iter()
-            .find(|group| {
-                let mut members = group.list("group").into_iter().flat_map(|list| &list.block);
-                members.any(|line| line.words.iter().any(|name| name == instance.word(1)))
-            })
+        self.groups.get(instance.word(1)).copied()
     }
 
     /// Returns the name by which comments refer to this router.

@@ -1,17 +1,20 @@
-//! Translates each `virtual_server` into a service with a pool of its own.
+//! Translates each `virtual_server` into a service with server pools of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
-use crate::Error;
-use crate::checker::{self, CheckKind, HealthCheck};
+use conf::HostAddr;
+
+use crate::checker::{self, CheckKind, HealthCheck, Target};
 use crate::comments::todo_comment;
-use crate::statement::{Statement, format_millis, inherit, number, parse_switch};
+use crate::hosts::{HostReader, PortKey, VirtualHostKey};
+use crate::ports::{self, FTP_PORT, Listen, ServiceLine};
+use crate::scheduling::{self, IdleTimeouts};
+use crate::servers::{self, ServerKey, Servers};
+use crate::statement::Statement;
+use crate::timing::Timing;
+use crate::{Error, Origin};
 
-/// The maximum number of virtual addresses in a configuration, and thus in an address range.
-const ADDRESSES_MAX: u128 = 256;
-/// The maximum number of lines in a `virtual_server_group`. Each line can expand to 256 addresses.
-const GROUP_MAX: usize = 4096;
 /// The maximum number of `AddServer` lines that fit in a 1 MiB configuration. A small input can
 /// exceed this, because a `virtual_server_group` repeats the servers for each of its ports.
 const OFFERS_MAX: usize = 50_000;
@@ -24,63 +27,55 @@ pub(crate) const OWN_PORTS: &str =
 #[derive(Default)]
 pub(crate) struct Farm {
     pub(crate) user_checks: String,
-    pub(crate) services: String,
     pub(crate) pools: String,
-    pub(crate) servers: BTreeMap<ServerKey, ImportedServer>,
+    pub(crate) servers: Servers,
     /// The names of each virtual host's server pools.
     pub(crate) hosts: BTreeMap<VirtualHostKey, Vec<String>>,
     pub(crate) has_checks: bool,
     /// True if a service was left out because of [`OWN_PORTS`].
     pub(crate) has_own_ports: bool,
-    /// The routers' own addresses. Set this before adding a service.
+    /// The routers' own addresses.
     pub(crate) routers: Vec<IpAddr>,
-    names: BTreeMap<String, usize>,
+    pub(crate) timeouts: IdleTimeouts,
+    /// The host of each ATM, if the files name it.
+    atms: Vec<Option<String>>,
+    reader: HostReader,
+    services: Vec<ServiceLine>,
+    names: servers::Names,
     offers: usize,
 }
 
-/// The parts of a `Server` line that tell servers apart.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ServerKey {
-    pub(crate) address: IpAddr,
-    pub(crate) method: &'static str,
-    /// The port of a `nat` server, if it differs from the service's.
-    pub(crate) port: Option<u16>,
+/// A `real_server`, and how the service reaches it.
+struct Real<'a> {
+    line: &'a Statement,
+    key: ServerKey,
 }
 
-impl ServerKey {
-    /// Parses a `real_server` or `sorry_server` line. Only a NAT server can use a port other than
-    /// the service's `port`.
-    fn parse(line: &Statement, method: &'static str, port: u16) -> Result<Self, Error> {
-        let own = line.take_port(2)?;
-        Ok(Self {
-            address: line.parse_address(line.word(1))?,
-            method,
-            port: (method == "nat" && own != 0 && own != port).then_some(own),
-        })
-    }
-}
-
-pub(crate) struct ImportedServer {
-    pub(crate) name: String,
-    pub(crate) ping: bool,
-}
-
-/// Identifies a virtual host, by address or by firewall mark.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum VirtualHostKey {
-    Address(IpAddr),
-    /// A firewall mark. The address is only in the firewall rules, so the operator must supply it.
-    Mark(u32),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum PortKey {
-    /// A port number, where 0 means all ports.
-    Number(u16),
-    Mark(u32),
+/// An `AddServer` line.
+struct Offer<'a> {
+    real: &'a Real<'a>,
+    weight: u32,
+    timing: Option<Timing>,
+    is_backup: bool,
 }
 
 impl Farm {
+    pub(crate) fn new(origin: Origin, atms: Vec<Option<String>>) -> Self {
+        let routers = atms.iter().flatten().filter_map(|it| it.parse().ok());
+        let mut farm = Self {
+            routers: routers.collect(),
+            atms,
+            ..Self::default()
+        };
+        farm.reader.takes_names = origin != Origin::Keepalived;
+        farm
+    }
+
+    /// Returns the lines of the `Services` block.
+    pub(crate) fn write_services(&self) -> String {
+        ports::write_services(&self.services)
+    }
+
     /// Adds a `virtual_server` at each of its addresses that `is_announced` accepts.
     pub(crate) fn add(
         &mut self,
@@ -88,32 +83,35 @@ impl Farm {
         service: &Statement,
         is_announced: impl Fn(IpAddr) -> bool,
     ) -> Result<(), Error> {
-        let protocol = service
-            .find("protocol")
-            .map_or("tcp", |line| line.take(1))
-            .to_lowercase();
-        let servers = service.list("real_server").len();
-        if servers == 0 || !matches!(protocol.as_str(), "tcp" | "udp") {
-            service.todo("Left out: a service needs TCP or UDP, and at least one server.");
+        let mut reals = service.list("real_server");
+        reals.retain(|real| !is_of_other_family(service, real));
+        let Some(protocol) = find_protocol(service) else {
+            service.todo("Left out: ATM balances only TCP and UDP. Keep IPVS for this service.");
+            return Ok(());
+        };
+        if reals.is_empty() {
+            service.todo("Left out: it has no server. If it is in use, add one and import again.");
             return Ok(());
         }
         let is_own_port = |real: &&Statement| {
             real.word(1) == service.word(1) && !["", "0", service.word(2)].contains(&real.word(2))
         };
-        if service.list("real_server").iter().all(is_own_port) {
+        if reals.iter().all(is_own_port) {
             service.todo(format!("Left out: {OWN_PORTS}."));
             self.has_own_ports = true;
             return Ok(());
         }
         // `ip_family` is redundant, because the addresses determine the IP version. For a firewall
         // mark, the operator supplies the addresses.
-        service.enter("ip_family", 2);
+        service.enter("ip_family|protocol", 2);
+        let all = self.reader.find_all(root, service)?;
+        let has_all_ports = all.contains_key(&PortKey::Number(0));
         let mut is_served = false;
-        for (ports, mut hosts) in find_hosts(root, service)? {
+        for (port, mut hosts) in all {
             let before = hosts.len();
-            hosts.retain(|host| match *host {
-                VirtualHostKey::Address(address) => is_announced(address),
-                VirtualHostKey::Mark(_) => true,
+            hosts.retain(|host| match host {
+                VirtualHostKey::Address(address) => is_announced(*address),
+                VirtualHostKey::Name(_) | VirtualHostKey::Mark(_) => true,
             });
             if hosts.len() < before {
                 service.todo(
@@ -127,92 +125,221 @@ impl Farm {
                 continue;
             }
             is_served = true;
-            self.offers += servers + hosts.len();
-            if self.offers > OFFERS_MAX {
-                return Err(Error::at(
-                    &service.place,
-                    "the result would have more than 1 MiB",
-                ));
-            }
-            let name = self.add_service(service, &protocol, ports)?;
-            for host in hosts {
-                self.hosts.entry(host).or_default().push(name.clone());
-            }
+            let is_ipv6 = is_ipv6(service, &hosts);
+            let sticky = scheduling::translate_persistence(service, has_all_ports, is_ipv6);
+            self.add_service((service, &reals), (protocol, port), hosts, sticky)?;
         }
         if !is_served {
             // Report the whole block as unused, instead of reporting each of its lines.
             service.used.set(0);
+        } else if service.peek("protocol").is_none() && service.word(1) != "fwmark" {
+            service.todo(format!(
+                "Assumed: this service is {}. Without a `protocol` line, keepalived has used UDP \
+                 since 2017. Compare with `ipvsadm -Ln`, and correct the Service line if needed.",
+                protocol.to_uppercase()
+            ));
         }
         Ok(())
     }
 
     fn add_service(
         &mut self,
-        service: &Statement,
-        protocol: &str,
-        ports: PortKey,
-    ) -> Result<String, Error> {
-        let (name, listen, port) = match ports {
-            PortKey::Number(0) => (format!("{protocol}-all"), format!("{protocol}:1-65535"), 0),
-            PortKey::Number(port) => (
-                format!("{protocol}-{port}"),
-                format!("{protocol}:{port}"),
-                port,
-            ),
-            PortKey::Mark(mark) => {
-                self.services += &todo_comment(&format!(
-                    "Write the protocol and ports that get mark {mark}."
-                ));
-                (format!("fwmark-{mark}"), "<protocol:ports>".to_owned(), 0)
-            }
+        (service, lines): (&Statement, &[&Statement]),
+        (protocol, port): (&'static str, PortKey),
+        hosts: BTreeSet<VirtualHostKey>,
+        mut sticky: Option<String>,
+    ) -> Result<(), Error> {
+        let (name, mut listen) = match port {
+            PortKey::Number(0) => (format!("{protocol}-all"), Listen::All),
+            PortKey::Number(port) => (format!("{protocol}-{port}"), Listen::One(port)),
+            PortKey::Mark(mark) => (format!("fwmark-{mark}"), Listen::Mark(mark)),
         };
-        let (name, udp) = (self.make_unique(name), protocol == "udp");
-        let check = choose_check(service, port, udp);
-        let (mut pool, mut nat, mut ping) = (String::new(), false, false);
-        for real in service.list("real_server") {
-            let mut key = ServerKey::parse(real, find_method(service, real), port)?;
-            if key.method == "nat" && key.port.is_none() && self.routers.contains(&key.address) {
-                key.method = "tunnel";
-                real.todo(
-                    "Changed: a server on a router is reached by `tunnel` instead of NAT. Its \
-                     program has to listen on the virtual address, or on all addresses.",
+        let (name, udp) = (self.names.make_unique(name), protocol == "udp");
+        // A persistent service maps only its own port, and one of several ports has none.
+        let maps_ports = matches!(listen, Listen::One(_)) || sticky.is_none();
+        let reals = self.read_reals(service, lines, (listen, maps_ports))?;
+        let nat = reals.iter().any(|real| real.key.method == "nat");
+        let fallback = self.add_fallback(service, &reals, (listen, maps_ports))?;
+        if !udp && listen == Listen::One(FTP_PORT) {
+            listen = translate_ftp(service, &reals, &mut sticky);
+        }
+        let lines = Vec::from_iter(reals.iter().map(|real| real.line));
+        let scheduling = scheduling::translate(service, &lines, sticky.is_some());
+        let mut options = scheduling.options;
+        let timeout = if udp {
+            self.timeouts.udp
+        } else {
+            self.timeouts.tcp
+        };
+        match scheduling::is_per_packet(service, udp, nat, sticky.is_some()) {
+            true => options.push("per-packet".to_owned()),
+            false => {
+                options.extend(sticky);
+                options.extend(timeout.map(|seconds| format!("timeout={seconds}s")));
+            }
+        }
+        options.extend(fallback);
+        let (check, timings) = choose_check(service, &reals, (listen, udp));
+        let offers = reals.iter().zip(scheduling.weights).zip(timings);
+        let offers = offers.map(|((real, weight), timing)| Offer {
+            real,
+            weight,
+            timing,
+            is_backup: false,
+        });
+        let mut offers = Vec::from_iter(offers);
+        if scheduling.is_ranked {
+            rank(&mut offers);
+        }
+        let pools = self.add_pools(service, &name, offers);
+        self.offers += reals.len() + hosts.len() * pools.len();
+        if self.offers > OFFERS_MAX {
+            return Err(Error::too_large(&service.place));
+        }
+        for host in &hosts {
+            let known = self.hosts.entry(host.clone()).or_default();
+            known.extend(pools.iter().cloned());
+        }
+        let rest = self.write_check(&name, check, options);
+        self.services.push(ServiceLine {
+            name,
+            protocol,
+            listen,
+            hosts,
+            rest,
+        });
+        Ok(())
+    }
+
+    /// Writes a pool for each timing that the servers have, and returns their names.
+    fn add_pools(
+        &mut self,
+        service: &Statement,
+        name: &str,
+        offers: Vec<Offer<'_>>,
+    ) -> Vec<String> {
+        let mut pools: BTreeMap<Option<Timing>, (bool, String)> = BTreeMap::new();
+        for offer in offers {
+            let server = self.servers.add(&offer.real.key);
+            server.ping |= !offer.real.line.enter("PING_CHECK", 1).is_empty();
+            let (has_pings, lines) = pools.entry(offer.timing).or_default();
+            *has_pings |= server.ping;
+            *lines += &format!("  AddServer {} {name}", server.name);
+            lines.extend((offer.weight != 1).then(|| format!("/{}", offer.weight)));
+            *lines += if offer.is_backup { " backup\n" } else { "\n" };
+        }
+        let mut names = Vec::new();
+        for (timing, (has_pings, lines)) in pools {
+            let pool = match names.is_empty() {
+                true => name.to_owned(),
+                false => self.names.make_unique(name.to_owned()),
+            };
+            let times = timing.map(|it| it.write(service, has_pings));
+            let (fall, times) = times.unwrap_or_default();
+            self.pools += &format!("\nServerPool {pool}{fall}\n{lines}{times}EndServerPool\n");
+            names.push(pool);
+        }
+        names
+    }
+
+    fn read_reals<'a>(
+        &self,
+        service: &Statement,
+        lines: &[&'a Statement],
+        ports: (Listen, bool),
+    ) -> Result<Vec<Real<'a>>, Error> {
+        let (mut reals, mut seen) = (Vec::new(), BTreeSet::new());
+        for &line in lines {
+            let method = servers::find_method(&[line, service], "lvs_method|lb_kind");
+            let key = self.read_server(line, method.unwrap_or("nat"), ports)?;
+            if seen.insert((key.host.clone(), key.port)) {
+                reals.push(Real { line, key });
+            } else {
+                line.used.set(0);
+                line.note("Left out: IPVS has a server only once in a service.");
+            }
+        }
+        Ok(reals)
+    }
+
+    /// Parses a `real_server` or `sorry_server` line. Only a NAT server can have its own port.
+    fn read_server(
+        &self,
+        line: &Statement,
+        mut method: &'static str,
+        (listen, maps_ports): (Listen, bool),
+    ) -> Result<ServerKey, Error> {
+        let (host, own) = (self.reader.read_server(line)?, line.take_port(2)?);
+        let is_mapped = method == "nat" && maps_ports && own != 0 && listen != Listen::One(own);
+        let is_router = matches!(host, HostAddr::Address(it) if self.routers.contains(&it));
+        if method == "nat" && !is_mapped && is_router {
+            method = "tunnel";
+            line.todo(
+                "Changed: a server on a router is reached by `tunnel` instead of NAT. Its program \
+                 has to listen on the virtual address, or on all addresses.",
+            );
+        }
+        let port = is_mapped.then_some(own);
+        Ok(ServerKey { host, method, port })
+    }
+
+    fn add_fallback(
+        &mut self,
+        service: &Statement,
+        reals: &[Real<'_>],
+        ports: (Listen, bool),
+    ) -> Result<Option<String>, Error> {
+        let method = servers::find_method(&[service], "sorry_server_lvs_method")
+            .or(servers::find_method(&[service], "lvs_method|lb_kind"));
+        let Some(sorry) = service.find("sorry_server") else {
+            return Ok(None);
+        };
+        let key = self.read_server(sorry, method.unwrap_or("nat"), ports)?;
+        let is_local = matches!(key.host, HostAddr::Address(it) if it.is_loopback());
+        if is_local || sorry.word(1) == service.word(1) {
+            if key.method == "nat" {
+                sorry.todo(
+                    "Changed: a page on the ATMs is reached without NAT. Let it listen on the \
+                     service's port, at the virtual address or at all addresses.",
                 );
             }
-            let weight = real.get("weight", number(0, 65535)).unwrap_or(1);
-            let (method, server) = (key.method, self.add_server(key));
-            server.ping |= !real.enter("PING_CHECK", 1).is_empty();
-            (nat, ping) = (nat || method == "nat", ping || server.ping);
-            let weight = match weight {
-                1 => String::new(),
-                _ => format!("/{weight}"),
-            };
-            pool += &format!("  AddServer {} {name}{weight}\n", server.name);
+            let names = self.servers.add_atms(&self.atms);
+            return Ok(Some(format!("fallback={}", names.join(","))));
         }
-        let mut options = translate_scheduling(service);
-        // A sticky client keeps its server, so there is nothing to schedule for each packet.
-        let is_sticky = options.iter().any(|it| it.starts_with("sticky"));
-        if udp && !nat && service.get("ops", parse_switch) == Some(true) && !is_sticky {
-            options.push("per-packet".to_owned());
-        }
-        options.extend(self.add_fallback(service, port)?);
-        let (mut agent, mut fall) = ("none".to_owned(), String::new());
-        if let Some(check) = check {
-            self.has_checks = true;
-            let detection = compare_detection(service, &check);
-            (agent, fall) = (
-                self.add_check(&name, check.agent),
-                format!(" fall={}", check.fall),
+        let is_same = |real: &Real<'_>| real.key.host == key.host && real.key.port == key.port;
+        if reals.iter().any(is_same) {
+            sorry.todo(
+                "Left out: this is one of the service's own servers, which now gets no clients \
+                 while it fails its check. Serve the sorry page from another host or port.",
             );
-            options.extend(check.options);
-            pool += &detection;
-            for what in ["Port"].into_iter().chain(ping.then_some("Server")) {
-                pool += &format!("  Check{what}Frequency {}\n", format_millis(check.every_ms));
-                pool += &format!("  Check{what}Timeout {}\n", format_millis(check.timeout_ms));
-            }
+            return Ok(None);
         }
-        self.services += &format!("  Service {name} {listen} {agent} {}\n", options.join(" "));
-        self.pools += &format!("\nServerPool {name}{fall}\n{pool}EndServerPool\n");
-        Ok(name)
+        Ok(Some(format!("fallback={}", self.servers.add(&key).name)))
+    }
+
+    /// Returns the part of a `Service` line that follows its ports, and the `AddCheck` lines.
+    fn write_check(
+        &mut self,
+        service: &str,
+        check: Option<HealthCheck>,
+        mut options: Vec<String>,
+    ) -> String {
+        let Some(check) = check else {
+            options.insert(0, "none".to_owned());
+            return options.join(" ") + "\n";
+        };
+        self.has_checks = true;
+        options.insert(0, self.add_check(service, check.agent));
+        options.extend(check.options);
+        let mut text = options.join(" ") + "\n";
+        for mut further in check.further {
+            further
+                .options
+                .insert(0, self.add_check(service, further.agent));
+            let words = further.options.join(" ");
+            text += &format!("  AddCheck {service} {} {words}\n", further.port);
+        }
+        text
     }
 
     fn add_check(&mut self, service: &str, agent: CheckKind) -> String {
@@ -224,238 +351,128 @@ impl Farm {
                     + "  Check <program>"
             }
         };
-        self.user_checks += &format!("\nUserCheck check-{service}\n{line}\nEndUserCheck\n");
-        format!("check-{service}")
+        let name = self.names.make_unique(format!("check-{service}"));
+        self.user_checks += &format!("\nUserCheck {name}\n{line}\nEndUserCheck\n");
+        name
     }
+}
 
-    fn add_fallback(&mut self, service: &Statement, port: u16) -> Result<Option<String>, Error> {
-        let Some(sorry) = service.find("sorry_server") else {
-            return Ok(None);
-        };
-        let method = service.get("sorry_server_lvs_method", parse_method);
-        let method = method
-            .or(service.get("lvs_method|lb_kind", parse_method))
-            .unwrap_or("nat");
-        let key = ServerKey::parse(sorry, method, port)?;
-        if key.address.is_loopback() {
-            sorry.todo("Left out: a fallback= cannot have a loopback address.");
-            return Ok(None);
-        }
-        sorry.todo("Changed: a fallback= has to pass the same check as the other servers.");
-        Ok(Some(format!("fallback={}", self.add_server(key).name)))
-    }
-
-    fn add_server(&mut self, key: ServerKey) -> &mut ImportedServer {
-        let name = match self.servers.get(&key) {
-            Some(known) => known.name.clone(),
-            None => {
-                let port = key.port.map(|port| format!("-{port}")).unwrap_or_default();
-                self.make_unique(format!("rs-{}{port}", key.address).replace(':', "_"))
-            }
-        };
-        self.servers
-            .entry(key)
-            .or_insert(ImportedServer { name, ping: false })
-    }
-
-    fn make_unique(&mut self, name: String) -> String {
-        let count = self.names.entry(name.clone()).or_default();
-        *count += 1;
-        if *count == 1 {
-            name
-        } else {
-            format!("{name}-{count}")
+/// Makes all servers but that of the highest weight backups. Their order counts, so they share a
+/// pool.
+fn rank(offers: &mut [Offer<'_>]) {
+    offers.sort_by_key(|offer| std::cmp::Reverse(offer.weight));
+    if let [first, others @ ..] = offers {
+        for other in others {
+            (other.is_backup, other.timing) = (true, first.timing);
         }
     }
 }
 
-/// Picks one check for the whole service. keepalived allows a different check for each server.
-fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<HealthCheck> {
-    let reals = service.list("real_server");
-    let checks: Vec<_> = reals
-        .iter()
-        .map(|real| checker::translate(service, real, port, udp))
-        .collect();
-    let chosen = checks.iter().flatten().next().cloned();
-    for (real, check) in reals.iter().zip(checks) {
-        if check != chosen {
-            real.todo("Changed: all servers of a service get the check of the first that has one.");
-        }
-    }
-    if chosen.is_none() {
-        service.enter("delay_loop|delay_before_retry|inhibit_on_failure", 2);
-        service.note("Nothing checks these servers. Replace `none` with a health check.");
-    }
-    chosen
-}
-
-/// Returns a comment with the new failure detection time, if it differs from the old one.
-fn compare_detection(service: &Statement, check: &HealthCheck) -> String {
-    let (old, new) = check.detection_ms();
-    if old.max(new) > 2 * old.min(new) {
-        service.todo(
-            "Changed: a failed check is repeated after other delays, so a server is taken out \
-             much sooner or later. Its ServerPool gives both times; adjust fall= there.",
-        );
-    }
-    if old.abs_diff(new) < 1000 {
-        return String::new();
-    }
-    let (old, new) = (format_millis(old), format_millis(new));
-    format!("  # A server that refuses its checks is out within {new} (before: {old}).\n")
-}
-
-pub(crate) fn find_method(service: &Statement, real: &Statement) -> &'static str {
-    inherit(&[real, service], "lvs_method|lb_kind", parse_method).unwrap_or("nat")
-}
-
-fn parse_method(word: &str) -> Option<&'static str> {
-    match word {
-        "DR" => Some("direct"),
-        "TUN" => Some("tunnel"),
-        "NAT" => Some("nat"),
-        _ => None,
-    }
-}
-
-fn translate_scheduling(service: &Statement) -> Vec<String> {
-    let scheduler = service.find("lvs_sched|lb_algo").map_or("wlc", |line| {
-        let reals = service.list("real_server").into_iter();
-        let weights: BTreeSet<_> = reals
-            .map(|real| real.find("weight").map_or("1", |line| line.word(1)))
-            .collect();
-        if matches!(line.word(1), "rr" | "lc") && weights.len() > 1 {
-            line.todo("Changed: this scheduler ignored the weights, but now they count.");
-        }
-        match line.take(1) {
-            // A sticky service records every connection, whatever its scheduler is.
-            "rr" | "wrr"
-                if service
-                    .peek("persistence_timeout")
-                    .is_some_and(|it| it != "0") =>
-            {
-                "wrr"
-            }
-            "rr" | "wrr" => {
-                line.note(
-                    "The default scheduler takes turns while the service is quiet, and hashes when \
-                     it is busy. For strict turns at a lower rate, write scheduler=wrr.",
-                );
-                "auto"
-            }
-            "lc" | "wlc" => "wlc",
-            hash @ ("sh" | "mh") => {
-                service.enter(&format!("{hash}-fallback|flag-1"), 1);
-                let by_port = service.enter(&format!("{hash}-port|flag-2"), 1);
-                if by_port.is_empty() { "sh" } else { "maglev" }
-            }
-            _ => {
-                line.todo("Changed: there is no such scheduler, so wlc shares the load among all.");
-                "wlc"
-            }
-        }
-    });
-    let mut options =
-        Vec::from_iter((scheduler != "auto").then(|| format!("scheduler={scheduler}")));
-    let seconds = |word: &str| {
-        if word.is_empty() {
-            Some(360)
-        } else {
-            number(0, 604_800)(word)
-        }
+/// Returns the protocol of a service, or `None` if ATM cannot balance it. Where the file names
+/// none, the checks decide: a file with only checks over TCP is meant for TCP.
+pub(crate) fn find_protocol(service: &Statement) -> Option<&'static str> {
+    let has = |checkers: &str| {
+        let mut reals = service.list("real_server").into_iter();
+        reals.any(|real| real.peek(checkers).is_some())
     };
-    if let Some(seconds @ 1..) = service.get("persistence_timeout", seconds) {
-        options.push(format!("sticky persist={seconds}s"));
-        let mask = service.get("persistence_granularity", parse_mask);
-        options.extend(mask.map(|bits| format!("mask={bits}")));
-    }
-    options
-}
-
-fn parse_mask(word: &str) -> Option<u32> {
-    match word.parse().map(Ipv4Addr::to_bits) {
-        Ok(mask) => {
-            (mask != 0 && mask.leading_ones() == mask.count_ones()).then(|| mask.count_ones())
-        }
-        Err(_) => number(1, 128)(word),
+    match service.peek("protocol").map(str::to_lowercase).as_deref() {
+        Some("tcp") => Some("tcp"),
+        Some("udp") => Some("udp"),
+        Some(_) => None,
+        None if service.peek("ops").is_some() || has("DNS_CHECK|UDP_CHECK") => Some("udp"),
+        None if service.word(1) == "fwmark" => Some("tcp"),
+        None if has("TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK") => Some("tcp"),
+        None => Some("udp"),
     }
 }
 
-fn find_hosts(
-    root: &Statement,
+/// Returns true, with a remark, for a server that keepalived skips because of its IP version.
+fn is_of_other_family(service: &Statement, real: &Statement) -> bool {
+    let is_ipv4 = |line: &Statement| line.word(1).parse().ok().map(|it: IpAddr| it.is_ipv4());
+    let method = real
+        .peek("lvs_method")
+        .or(service.peek("lvs_method|lb_kind"));
+    let differs = is_ipv4(service)
+        .zip(is_ipv4(real))
+        .is_some_and(|(a, b)| a != b);
+    let is_skipped = differs && method != Some("TUN");
+    if is_skipped {
+        real.note("Left out: IPVS reaches a server of the other IP version only by a tunnel.");
+    }
+    is_skipped
+}
+
+fn is_ipv6(service: &Statement, hosts: &BTreeSet<VirtualHostKey>) -> bool {
+    match hosts.first() {
+        Some(VirtualHostKey::Address(address)) => address.is_ipv6(),
+        // IPVS writes an IPv4 mask with dots, and an IPv6 one as a number.
+        _ => (service.peek("persistence_granularity")).is_some_and(|it| !it.contains('.')),
+    }
+}
+
+/// Returns the ports of a service on port 21. IPVS also gives it the data connections if it is
+/// persistent, or if the module `ip_vs_ftp` follows its NAT connections.
+fn translate_ftp(service: &Statement, reals: &[Real<'_>], sticky: &mut Option<String>) -> Listen {
+    if reals.iter().any(|real| real.key.port.is_some()) {
+        service.todo(
+            "Changed: FTP transfers fail, because a server with port= has only that port. Let the \
+             servers listen on port 21, and import again.",
+        );
+        return Listen::One(FTP_PORT);
+    }
+    if reals.iter().any(|real| real.key.method == "nat") {
+        sticky.get_or_insert_with(|| "sticky".to_owned());
+        service.todo(
+            "Changed: ATM does not rewrite FTP replies as ip_vs_ftp did. Let the servers advertise \
+             the virtual address for passive transfers (vsftpd: pasv_address), and narrow \
+             1024-65535 to their ports. Active transfers do not work with nat.",
+        );
+    } else if sticky.is_some() {
+        service.note(
+            "As in IPVS, a persistent FTP service also has the data ports. You may narrow \
+             1024-65535 to the servers' passive ports.",
+        );
+    } else {
+        return Listen::One(FTP_PORT);
+    }
+    Listen::Ftp
+}
+
+/// Picks one check for the whole service, and returns it with the timing of each server. keepalived
+/// allows a different check for each server.
+fn choose_check(
     service: &Statement,
-) -> Result<BTreeMap<PortKey, BTreeSet<VirtualHostKey>>, Error> {
-    let (mut lines, mut first) = (std::slice::from_ref(service), 1);
-    if service.word(1) == "group" {
-        let (name, groups) = (service.take(2), root.list("virtual_server_group"));
-        let Some(group) = groups.into_iter().find(|group| group.word(1) == name) else {
-            return Err(Error::at(
-                &service.place,
-                format!("there is no virtual_server_group {name}"),
-            ));
+    reals: &[Real<'_>],
+    (listen, udp): (Listen, bool),
+) -> (Option<HealthCheck>, Vec<Option<Timing>>) {
+    let translate = |real: &Real<'_>| {
+        let target = Target {
+            listen,
+            udp,
+            mapped: real.key.port,
         };
-        group.take(1);
-        (lines, first) = (group.block.as_slice(), 0);
+        checker::translate(service, real.line, target)
+    };
+    let checks = Vec::from_iter(reals.iter().map(translate));
+    // These are only defaults for the checks.
+    let defaults =
+        "connect_timeout|delay_before_retry|delay_loop|inhibit_on_failure|retry|virtualhost";
+    for scope in reals.iter().map(|real| real.line).chain([service]) {
+        scope.enter(defaults, 2);
     }
-    if lines.len() > GROUP_MAX {
-        return Err(Error::at(
-            &service.place,
-            "its group has more than 4096 lines",
-        ));
-    }
-    let mut found: BTreeMap<PortKey, BTreeSet<VirtualHostKey>> = BTreeMap::new();
-    for line in lines {
-        if line.word(first) == "fwmark" {
-            let mark = line.take(first + 1).parse::<u32>();
-            let mark = mark.map_err(|_| Error::at(&line.place, "the mark is not a number"))?;
-            found
-                .entry(PortKey::Mark(mark))
-                .or_default()
-                .insert(VirtualHostKey::Mark(mark));
-        } else {
-            let hosts = found
-                .entry(PortKey::Number(line.take_port(first + 1)?))
-                .or_default();
-            hosts.extend(
-                expand_range(line, line.word(first))?
-                    .into_iter()
-                    .map(VirtualHostKey::Address),
+    let Some((chosen, usual)) = checks.iter().flatten().next().cloned() else {
+        service.note("Nothing checks these servers. Replace `none` with a health check.");
+        return (None, vec![None; reals.len()]);
+    };
+    let timings = reals.iter().zip(checks).map(|(real, own)| {
+        if own.as_ref().is_none_or(|(own, _)| *own != chosen) {
+            real.line.todo(
+                "Changed: all servers of a service get the check of the first that has one. Make \
+                 sure that this server passes it, or write a UserCheck that tells them apart.",
             );
         }
-    }
-    Ok(found)
-}
-
-/// Expands an IPv4 or IPv6 address range into its addresses. The accepted forms are `10.0.0.1`,
-/// `10.0.0.1-9`, `10.0.0.1-10.0.0.9` and `10.0.0.8/29`.
-fn expand_range(line: &Statement, word: &str) -> Result<Vec<IpAddr>, Error> {
-    let (start, end) = word.split_once(['-', '/']).unwrap_or((word, word));
-    let address = line.parse_address(start)?;
-    let (first, width) = to_bits(address);
-    let last = if word.contains('/') {
-        number(width - 8, width)(end).map(|prefix| first | ((1_u128 << (width - prefix)) - 1))
-    } else {
-        let stem = start.trim_end_matches(|c: char| c.is_ascii_hexdigit());
-        let last = end
-            .parse::<IpAddr>()
-            .or_else(|_| format!("{stem}{end}").parse());
-        last.ok().map(|last| to_bits(last).0)
-    };
-    let Some(last) = last.filter(|last| *last >= first && last - first < ADDRESSES_MAX) else {
-        return Err(Error::at(
-            &line.place,
-            format!("`{word}` is not a range of 1 to 256 addresses"),
-        ));
-    };
-    Ok((first..=last)
-        .map(|bits| Ipv6Addr::from_bits(bits).to_canonical())
-        .collect())
-}
-
-/// Returns the address as an integer (IPv4-mapped for IPv4), and its width in bits.
-pub(crate) fn to_bits(address: IpAddr) -> (u128, u32) {
-    match address {
-        IpAddr::V4(address) => (address.to_ipv6_mapped().to_bits(), 32),
-        IpAddr::V6(address) => (address.to_bits(), 128),
-    }
+        Some(own.map_or(usual, |(_, timing)| timing))
+    });
+    let timings = timings.collect();
+    (Some(chosen), timings)
 }

@@ -1,13 +1,19 @@
 //! The parsed statement tree, which tracks the words that the translator has used.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::Error;
 
+/// The maximum length of a quoted statement, in characters. This keeps the comment within the
+/// 4096-byte line limit of `clusterserver.conf`.
+pub(crate) const QUOTE_MAX: usize = 500;
+
 /// A keyword with its arguments and its block.
+///
+/// Invariant: only the parsers change `block`, and they look nothing up in it.
 #[derive(Default)]
 pub(crate) struct Statement {
     /// The statement's location in the input, as `FILE:LINE`.
@@ -19,6 +25,10 @@ pub(crate) struct Statement {
     /// The number of leading words that have been translated.
     pub(crate) used: Cell<usize>,
     pub(crate) remarks: RefCell<BTreeSet<Remark>>,
+    /// The positions of each keyword in `block`. Every server looks up the settings of its service.
+    index: OnceCell<BTreeMap<String, Vec<usize>>>,
+    /// True once the lines that this one overrides have their remark.
+    is_found: Cell<bool>,
 }
 
 /// A comment on a statement, which appears at the end of the output.
@@ -45,7 +55,8 @@ impl Statement {
     pub(crate) fn restate(place: &str, original: &str, meaning: &str) -> Self {
         let words = meaning.split_whitespace().map(str::to_owned).collect();
         Self {
-            text: original.to_owned(),
+            // A range repeats its line for each server, and a comment quotes no more than this.
+            text: original.chars().take(QUOTE_MAX).collect(),
             ..Self::new(place, words)
         }
     }
@@ -77,10 +88,33 @@ impl Statement {
         self.remarks.borrow_mut().insert(Remark::Note(why.into()));
     }
 
+    /// Hides the statement from all lookups, because the old program did not act on it.
+    pub(crate) fn ignore(&mut self, why: &str) {
+        self.words.clear();
+        self.note(format!("Left out: {why}."));
+    }
+
     /// Returns the child statements that start with one of the `|`-separated `keywords`.
     pub(crate) fn list(&self, keywords: &str) -> Vec<&Self> {
-        let matches = |inner: &&Self| keywords.split('|').any(|word| word == inner.word(0));
-        self.block.iter().filter(matches).collect()
+        let mut positions = Vec::from_iter(self.locate(keywords).flatten());
+        positions.sort_unstable();
+        positions.into_iter().map(|at| &self.block[*at]).collect()
+    }
+
+    fn last(&self, keywords: &str) -> Option<&Self> {
+        let last = self.locate(keywords).filter_map(|it| it.last()).max();
+        last.map(|at| &self.block[*at])
+    }
+
+    fn locate(&self, keywords: &str) -> impl Iterator<Item = &Vec<usize>> {
+        let index = self.index.get_or_init(|| {
+            let mut index: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+            for (at, inner) in self.block.iter().enumerate() {
+                index.entry(inner.word(0).to_owned()).or_default().push(at);
+            }
+            index
+        });
+        keywords.split('|').filter_map(|keyword| index.get(keyword))
     }
 
     /// Returns the child statements that start with one of the `keywords`, and marks the first
@@ -95,17 +129,18 @@ impl Statement {
 
     /// Returns the last matching child statement, which overrides earlier ones, as in keepalived.
     pub(crate) fn find(&self, keywords: &str) -> Option<&Self> {
-        let mut all = self.list(keywords);
-        let last = all.pop();
-        for earlier in all {
-            earlier.note("Left out: a later line replaces it.");
+        let last = self.last(keywords)?;
+        if !last.is_found.replace(true) {
+            for earlier in self.list(keywords).into_iter().rev().skip(1) {
+                earlier.note("Left out: a later line replaces it.");
+            }
         }
-        last
+        Some(last)
     }
 
     /// Returns the first argument of the last matching child statement, without marking it as used.
     pub(crate) fn peek(&self, keywords: &str) -> Option<&str> {
-        self.list(keywords).pop().map(|found| found.word(1))
+        self.last(keywords).map(|found| found.word(1))
     }
 
     /// Returns the lines in the blocks of the matching child statements, and marks the keywords of
@@ -130,7 +165,10 @@ impl Statement {
         let value = parse(found.word(1));
         found.take(1);
         if value.is_none() {
-            found.todo("Left out: this value is not possible here.");
+            found.todo(
+                "Left out: this value is not possible here, so the default applies. Correct it, \
+                 and import again.",
+            );
         }
         value
     }

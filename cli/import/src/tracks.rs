@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::checker::{DAY_MS, find_retries};
 use crate::commands;
 use crate::programs::{Programs, is_unprivileged, request_script};
 use crate::routers::{self, Line, PRIORITY_OWNER, Router, preempts, priority};
 use crate::statement::{Statement, format_millis, inherit, millis, number, parse_name};
+use crate::timing::{DAY_MS, find_retries};
 
 /// Translates the tracked checks of all routers.
 pub(crate) struct Tracks<'r, 'a> {
@@ -461,9 +461,9 @@ pub(crate) fn find_own_server<'a>(
         services
             .any(|one| one.words == service.words && one.peek("real_server") == Some(real.word(1)))
     };
-    let is_shared = routers.len() > 1 && routers.iter().all(lists_it);
+    let is_shared = || routers.len() > 1 && routers.iter().all(lists_it);
     let gives_up = real.peek("notify_down").is_some();
-    (!is_shared && router.address.map_or(gives_up, |own| own == address)).then_some(real)
+    (router.address.map_or(gives_up, |own| own == address) && !is_shared()).then_some(real)
 }
 
 /// Replaces a service matched by [`find_own_server`] with a check of the local port.

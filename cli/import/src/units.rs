@@ -39,6 +39,8 @@ impl<'a> Unit<'a> {
     /// because there is only one gateway.
     pub(crate) fn find_all(routers: &[Router<'a>], has_nat: bool) -> Vec<Self> {
         let (mut instances, mut bonds) = (Vec::new(), Vec::new());
+        let all = routers.iter().flat_map(|router| &router.instances);
+        let ports = BTreeSet::from_iter(all.filter_map(|it| it.peek("interface")));
         for (index, router) in routers.iter().enumerate() {
             for group in router.root().enter("vrrp_sync_group", 2) {
                 let lists = group.list("group");
@@ -49,7 +51,7 @@ impl<'a> Unit<'a> {
                 let mut own = BTreeSet::from([Bond::Identity(identity)]);
                 own.insert(match router.group_of(instance) {
                     Some(group) => Bond::SyncGroup(group.word(1)),
-                    None => election(routers, instance, identity),
+                    None => election(routers, &ports, instance, identity),
                 });
                 instances.push((index, instance));
                 bonds.push(own);
@@ -173,25 +175,24 @@ impl<'a> Unit<'a> {
 
 fn identity<'a>(router: &Router<'a>, instance: &'a Statement) -> Identity<'a> {
     let id = instance.peek("virtual_router_id");
-    let all = router.root().list("vrrp_instance").into_iter();
-    let earlier = all.take_while(|other| !std::ptr::eq(*other, instance));
-    (
-        id,
-        earlier
-            .filter(|it| it.peek("virtual_router_id") == id)
-            .count(),
-    )
+    let mut same = router.by_id[&id].iter();
+    let earlier = same.position(|other| std::ptr::eq(*other, instance));
+    (id, earlier.unwrap_or(0))
 }
 
 /// Returns the settings that decide where an instance is MASTER. With only one file, the instance's
-/// priority is used in place of the router ranking.
-fn election<'a>(routers: &[Router<'a>], instance: &'a Statement, own: Identity<'a>) -> Bond<'a> {
+/// priority is used in place of the router ranking. `ports` are the interfaces of all instances.
+fn election<'a>(
+    routers: &[Router<'a>],
+    ports: &BTreeSet<&str>,
+    instance: &'a Statement,
+    own: Identity<'a>,
+) -> Bond<'a> {
     let lists = instance.list("track_script|track_process|track_file");
     let tracked = lists.into_iter().flat_map(|list| &list.block);
     let on = |router: &Router<'a>| {
-        let same = router.root().list("vrrp_instance").into_iter();
-        let mut same = same.filter(|it| it.peek("virtual_router_id") == own.0);
-        same.nth(own.1).map_or(0, priority)
+        let same = router.by_id.get(&own.0).and_then(|same| same.get(own.1));
+        same.map_or(0, |it| priority(it))
     };
     let priorities: Vec<u32> = routers.iter().map(on).collect();
     let rank = |own: &u32| -> u32 { priorities.iter().map(|other| u32::from(other > own)).sum() };
@@ -200,11 +201,9 @@ fn election<'a>(routers: &[Router<'a>], instance: &'a Statement, own: Identity<'
         _ => priorities.iter().map(rank).collect(),
     };
     // An ATM follows the links of all instances in any case.
-    let instances = routers.iter().flat_map(|router| &router.instances);
-    let ports = Vec::from_iter(instances.filter_map(|it| it.peek("interface")));
     let links = instance.list("track_interface").into_iter();
     let links = links.flat_map(|list| &list.block);
-    let links = links.filter(|line| !ports.contains(&line.word(0)));
+    let links = links.filter(|line| !ports.contains(line.word(0)));
     let tracked = tracked.chain(links).map(|line| line.word(0)).collect();
     Bond::Election(tracked, ranking, preempts(instance))
 }

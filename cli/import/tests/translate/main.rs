@@ -2,7 +2,10 @@
 //! and runs them.
 #![cfg(test)]
 
+mod implied;
+mod input;
 mod setups;
+mod sound;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,16 +13,16 @@ use std::path::{Path, PathBuf};
 use import::{Error, Imported, Origin};
 
 fn from_keepalived(file: &Path) -> Result<Imported, Error> {
-    import::translate(Origin::Keepalived, &[file])
+    sound::translate(Origin::Keepalived, &[file])
 }
 
 fn from_ipvsadm(file: &Path) -> Result<Imported, Error> {
-    import::translate(Origin::Ipvsadm, &[file])
+    sound::translate(Origin::Ipvsadm, &[file])
 }
 
 /// Writes a file to a new directory, whose name contains glob characters that must be taken
 /// literally.
-fn write(test: &str, text: &str) -> PathBuf {
+fn write(test: &str, text: &(impl AsRef<[u8]> + ?Sized)) -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("import[{test}]"));
     fs::create_dir_all(&folder).unwrap();
     fs::write(folder.join("empty"), "").unwrap();
@@ -53,13 +56,13 @@ fn more_interfaces_than_atmd_takes_are_a_todo() {
             format!("vrrp_instance a {{\ninterface vlan0\nvirtual_ipaddress {{\n{addresses}}}\n}}");
         let source = from_keepalived(&write("vlans", &text)).unwrap().source;
         assert!(source.contains("\"vlan255\""), "{source}");
-        assert_eq!(source.contains("at most 256 interfaces"), is_reported);
+        assert_eq!(source.contains("there can be 256 at most"), is_reported);
     }
 }
 
 #[test]
 fn fixed_texts_of_checks_are_translated() {
-    let url = |lines: &str| format!("HTTP_GET {{ url {{\n{lines}\n}} }}");
+    let url = |lines: &str| format!("HTTP_GET {{ url {{\npath /\n{lines}\n}} }}");
     let udp = |lines: &str| format!("protocol UDP\nreal_server ::2 7 {{ UDP_CHECK {{\n{lines}\n}}");
     let tcp = |lines: &str| format!("real_server ::2 7 {{ {}", url(lines));
     for (block, expected) in [
@@ -67,7 +70,7 @@ fn fixed_texts_of_checks_are_translated() {
             tcp(r#"regex "it's up\.""#),
             r#"2xx expect-body="it's up." "#,
         ),
-        (tcp("regex up.*"), "http expect=2xx check="),
+        (tcp("regex up.*now"), "/ expect=2xx check="),
         (tcp("regex down\nregex_no_match"), "expect=2xx check="),
         (
             udp("payload 50 00ff\nrequire_reply 4f4B"),
@@ -75,7 +78,7 @@ fn fixed_texts_of_checks_are_translated() {
         ),
         (udp("payload 50\nrequire_reply"), r#"send="P" check="#),
         (udp("payload 50\nrequire_reply 4fXX"), "has no wildcards"),
-        (udp("payload 50"), "udp:7 none"),
+        (udp("payload 50"), "udp:7 connect check="),
     ] {
         let text = format!("virtual_server ::9 7 {{\nlvs_sched rr\n{block} }}\n}}");
         let source = from_keepalived(&write("texts", &text)).unwrap().source;
@@ -113,8 +116,8 @@ fn errors_of_keepalived_name_file_and_line() {
             "in:1: `129` is not a prefix",
         ),
         (
-            &"vrrp_instance a\n".repeat(300),
-            "in:1: more than 256 instances",
+            &"vrrp_instance a\n".repeat(4097),
+            "in:1: more than 4096 instances",
         ),
         ("\n}", "in:2: this `}` closes no block"),
         ("notify \"x", "in:1: a closing quote"),
@@ -155,7 +158,7 @@ fn errors_of_ipvsadm_name_file_and_line() {
             "IP Virtual Server version 1.2.1",
             "in:1: this is not a line",
         ),
-        ("-A -t www:http", "in:1: `www:http` is not ADDRESS:PORT"),
+        ("-A -t 10.0.1:80", "in:1: `10.0.1:80` is not HOST:PORT"),
         (
             "-A -t 10.0.0.1:nonesuch",
             "in:1: `nonesuch` is neither a port",
@@ -179,7 +182,7 @@ fn no_bytes_panic_or_pass_for_a_valid_file() {
         }
         fs::write(&path, bytes).unwrap();
         for origin in [Origin::Keepalived, Origin::Ldirectord, Origin::Ipvsadm] {
-            if let Ok(imported) = import::translate(origin, &[&path]) {
+            if let Ok(imported) = sound::translate(origin, &[&path]) {
                 let is_valid = conf::check("imported", &imported.source).config.is_some();
                 assert!(is_valid || imported.gaps > 0, "{}", imported.source);
             }

@@ -2,6 +2,7 @@
 
 use import::{Imported, Origin};
 
+use super::sound::{fill, translate};
 use super::write;
 
 const PAIR: &str = "unicast_src_ip 10.2.0.1\nunicast_peer { 10.2.0.2 }";
@@ -331,11 +332,11 @@ fn the_time_to_detect_a_dead_server_is_given() {
         0,
         &["ServerPool tcp-6443 fall=4", "within 67s (before: 63s)"],
     );
-    let patient = file("lb_kind DR\ndelay_loop 4\ndelay_before_retry 30");
+    let patient = file("lb_kind DR\ndelay_loop 1\ndelay_before_retry 300");
     expect(
         &keepalived("retries", &[&patient]),
         1,
-        &["within 5s (before: 34s)"],
+        &["within 98750ms (before: 301s)"],
     );
 }
 
@@ -405,18 +406,18 @@ fn a_routed_address_is_not_announced_until_the_operator_agrees() {
 
 #[test]
 fn ldirectord_judges_the_text_of_a_page() {
-    let text = "checkinterval=2\nlogfile=local0\nvirtual=10.2.0.80:http\n\
+    let text = "checkinterval=2\nquiescent=yes\nlogfile=local0\nvirtual=10.2.0.80:http\n\
                 \treal=10.2.0.11->10.2.0.12:80 gate 10\n\trequest=\"alive.txt\"\n\
-                \treceive=\"all #1\" # of the page\n\tscheduler=sed\n\
+                \treceive=\"all #1\" # of the page\n\tscheduler=new\n\
                 virtual6=[fd00::80]:993\n\treal6=[fd00::11] ipip\n\tfailurecount=3\n\
-                \tpasswd=\"cret\"\n\tquiescent=no\n";
-    let result = import::translate(Origin::Ldirectord, &[write("ldirectord", text)]).unwrap();
+                \tlogin=\"me\"\n\tpasswd=\"cret\"\n\tquiescent=no\n";
+    let result = translate(Origin::Ldirectord, &[write("ldirectord", text)]).unwrap();
     let lines = [
         "tcp:80 http scheduler=wlc agent-path=/alive.txt expect=2xx \
          expect-body=\"all #1\" check=server\n",
         "AddServer rs-10.2.0.11 tcp-80/10\n  AddServer rs-10.2.0.12 tcp-80/10\n",
         "CheckPortFrequency 2s",
-        "tcp:993 imapAgent tls=implicit check=server on-down=reset\n",
+        "tcp:993 imap tls=implicit check=server on-down=reset\n",
         "ServerPool tcp-993 fall=3",
         "fd00::11 tunnel",
         "TODO: Changed: there is no such scheduler",
@@ -428,7 +429,7 @@ fn ldirectord_judges_the_text_of_a_page() {
 #[test]
 fn ipvsadm_may_name_its_ports() {
     let text = "-A -t 10.2.0.80:http -s rr\n-a -t 10.2.0.80:http -r 10.2.0.11:www -m -w 1";
-    let result = import::translate(Origin::Ipvsadm, &[write("names", text)]).unwrap();
+    let result = translate(Origin::Ipvsadm, &[write("names", text)]).unwrap();
     expect(
         &result,
         2,
@@ -453,7 +454,7 @@ fn a_command_becomes_a_built_in_check_only_if_it_means_the_same() {
         ("systemctl restart db", script),
         ("nc -zw 5 localhost 53", "port tcp:53"),
         (
-            "timeout 0.9 curl -sf localhost/up",
+            "timeout 0.9 curl -sf 127.0.0.1/up",
             "url http://127.0.0.1:80/up timeout=900ms",
         ),
         (
@@ -465,20 +466,20 @@ fn a_command_becomes_a_built_in_check_only_if_it_means_the_same() {
             "port tcp:80 address=127.0.0.2",
         ),
         (
-            "curl -sf -o /dev/null localhost:81/up",
+            "curl -sf -o /dev/null 127.0.0.1:81/up",
             "url http://127.0.0.1:81/up",
         ),
         (
-            "curl -k https://localhost",
+            "curl -k https://127.0.0.1",
             "url https://127.0.0.1:443/ expect=2xx,3xx,4xx,5xx",
         ),
         (
-            "curl -f https://localhost",
-            r#"program /usr/bin/curl args="-f https://localhost""#,
+            "curl -f https://127.0.0.1",
+            r#"program /usr/bin/curl args="-f https://127.0.0.1""#,
         ),
         (
-            "curl -fL http://localhost",
-            r#"program /usr/bin/curl args="-fL http://localhost""#,
+            "curl -fL http://127.0.0.1",
+            r#"program /usr/bin/curl args="-fL http://127.0.0.1""#,
         ),
         (
             "echo x | grep x",
@@ -578,7 +579,8 @@ fn what_keepalived_ignores_has_no_effect() {
         "{order}"
     );
     let real = "real_server 10.2.0.11 80 { TCP_CHECK { nb_get_retry 5 } }";
-    let text = format!("{owner}\nvirtual_server 10.2.0.80 80 {{ lb_kind DR\n{real} }}");
+    let text =
+        format!("{owner}\nvirtual_server 10.2.0.80 80 {{ lb_kind DR\nprotocol TCP\n{real} }}");
     assert!(!code(&keepalived("ignored", &[&text])).contains("fall=6"));
 
     let broken = write("no-interpreter", "#/bin/bash\n");
@@ -764,7 +766,7 @@ fn service(head: &str, lines: &str, reals: &[&str]) -> String {
         .iter()
         .map(|real| format!("real_server {real} {{ TCP_CHECK {{}} }}\n"));
     format!(
-        "virtual_server {head} {{\n{lines}\n{}}}\n",
+        "virtual_server {head} {{\nprotocol TCP\n{lines}\n{}}}\n",
         reals.collect::<String>()
     )
 }
@@ -774,7 +776,7 @@ fn keepalived(test: &str, texts: &[&str]) -> Imported {
         .iter()
         .enumerate()
         .map(|(index, text)| write(&format!("{test}{index}"), text));
-    import::translate(Origin::Keepalived, &files.collect::<Vec<_>>()).unwrap()
+    translate(Origin::Keepalived, &files.collect::<Vec<_>>()).unwrap()
 }
 
 /// Returns the lines of the result without comments, joined by `|`.
@@ -800,11 +802,7 @@ fn expect(result: &Imported, todo: usize, texts: &[&str]) -> conf::Config {
         let is_found = source.contains(text) || source.replace("\n# ", " ").contains(text);
         assert!(is_found, "no {text} in\n{source}");
     }
-    let mut filled = source.replace("<script>", "/opt/script");
-    for host in 1..4 {
-        filled = filled.replacen("<address>", &format!("10.2.0.{host}"), 1);
-    }
-    let checked = conf::check("result", &filled.replace(['<', '>'], ""));
+    let checked = conf::check("result", &fill(source)).for_new_version();
     checked
         .config
         .unwrap_or_else(|| panic!("{source}\n{:?}", checked.diagnostics))
