@@ -4,5 +4,6 @@ mod docs;
 mod examples;
 mod floating;
 mod golden;
+mod pasted;
 mod problems;
 mod properties;
