@@ -48,13 +48,14 @@ pub(crate) struct FurtherCheck {
     pub(crate) options: Vec<String>,
 }
 
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CheckKind {
     BuiltIn(&'static str),
     /// An external check program, given as the arguments of a `Check` line.
     Program(String),
-    /// The check cannot be translated, so the operator has to write a check program.
-    Missing,
+    /// The check cannot be translated, so the operator has to write a check program. It has the
+    /// name of the old program or protocol.
+    Missing(String),
 }
 
 /// Where clients reach a server.
@@ -134,13 +135,21 @@ pub(crate) fn translate(
     Some((check, timing?))
 }
 
+impl CheckKind {
+    fn missing(command: &str) -> Self {
+        let program = command.split_whitespace().next().and_then(parse_path);
+        let name = program.or_else(|| parse_name(command.split(' ').next()?));
+        Self::Missing(name.unwrap_or_else(|| "your check".to_owned()))
+    }
+}
+
 impl Probe {
     /// Returns true if a server that passes this probe needs no `later` one. A ping is a matter of
     /// the `Server` line.
     fn covers(&self, later: &Self) -> bool {
         let only_connects =
             later.agent == CheckKind::BuiltIn("connect") && later.options.is_empty();
-        (self == later && self.agent != CheckKind::Missing)
+        self == later
             || later.agent == CheckKind::BuiltIn("none")
             || (only_connects && (self.udp, self.port) == (later.udp, later.port))
     }
@@ -183,7 +192,7 @@ fn translate_checker(scopes: [&Statement; 3], target: Target) -> Vec<Probe> {
         _ => "connect",
     };
     let Some((name, tls_port)) = BUILT_IN_CHECKS.into_iter().find(|it| it.0 == name) else {
-        return without_port(CheckKind::Missing);
+        return without_port(CheckKind::missing(name));
     };
     let Some(port) = find_port(scopes, target) else {
         checker.used.set(0);
@@ -314,14 +323,16 @@ fn translate_exchange(checker: &Statement) -> Vec<String> {
 fn translate_program(checker: &Statement) -> CheckKind {
     let user = checker.get("user", parse_name);
     let Some(command) = checker.find("misc_path") else {
-        return CheckKind::Missing;
+        // Only the ldirectord.cf parser generates this statement.
+        let replaced = checker.find("replaces").map_or("", |line| line.take(1));
+        return CheckKind::missing(replaced);
     };
     let Some(path) = parse_path(command.word(1)).filter(|_| command.words.len() == 2) else {
         command.todo(
             "Left out: a Check has no arguments of its own. Put this command into a script, with \
              $1 for the server's address and $2 for its port, and name that in the UserCheck.",
         );
-        return CheckKind::Missing;
+        return CheckKind::missing(command.word(1));
     };
     command.todo(
         "Changed: a Check gets ADDRESS PORT SOCKTYPE as arguments, and must exit with 0 or 1. It \

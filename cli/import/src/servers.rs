@@ -127,13 +127,26 @@ impl Names {
 /// Returns the forwarding method of the innermost of `scopes` that has one of the `keywords`.
 pub(crate) fn find_method(scopes: &[&Statement], keywords: &str) -> Option<&'static str> {
     let read = |scope: &Statement| {
-        let method = scope.get(keywords, |word| match word {
-            "DR" => Some("direct"),
-            "TUN" => Some("tunnel"),
-            "NAT" => Some("nat"),
-            _ => None,
-        })?;
         let line = scope.find(keywords)?;
+        let method = match line.take(1) {
+            "DR" => "direct",
+            "TUN" => "tunnel",
+            "NAT" => "nat",
+            "FNAT" => {
+                line.todo(
+                    "Changed: these servers now see the clients' addresses, and reply through the \
+                     gateway. For full NAT, give each Server `source=`, and remove the NAT block.",
+                );
+                "nat"
+            }
+            _ => {
+                line.todo(
+                    "Left out: the method is not NAT, DR or TUN in capitals, nor gate, ipip or \
+                     masq in ldirectord. keepalived then uses NAT. Check the Server lines.",
+                );
+                return None;
+            }
+        };
         match (line.word(2), line.word(3)) {
             ("type", "ipip") => _ = line.take(3 + usize::from(line.word(4) == "nocsum")),
             ("type", "gue" | "gre") => {

@@ -42,6 +42,8 @@ pub(crate) struct Farm {
     reader: HostReader,
     services: Vec<ServiceLine>,
     names: servers::Names,
+    /// The name of each program's `UserCheck`.
+    programs: BTreeMap<CheckKind, String>,
     offers: usize,
 }
 
@@ -342,17 +344,23 @@ impl Farm {
         text
     }
 
+    /// Returns the name of a check. Services with the same program share its `UserCheck`.
     fn add_check(&mut self, service: &str, agent: CheckKind) -> String {
-        let line = match agent {
-            CheckKind::BuiltIn(name) => return name.to_owned(),
+        if let Some(name) = self.programs.get(&agent) {
+            return name.clone();
+        }
+        let line = match &agent {
+            CheckKind::BuiltIn(name) => return (*name).to_owned(),
             CheckKind::Program(program) => format!("  Check {program}"),
-            CheckKind::Missing => {
-                todo_comment("Name a program that takes ADDRESS PORT SOCKTYPE and runs your check.")
-                    + "  Check <program>"
+            CheckKind::Missing(old) => {
+                let request =
+                    format!("Name a program that takes ADDRESS PORT SOCKTYPE, in place of {old}.");
+                todo_comment(&request) + "  Check <program>"
             }
         };
         let name = self.names.make_unique(format!("check-{service}"));
         self.user_checks += &format!("\nUserCheck {name}\n{line}\nEndUserCheck\n");
+        self.programs.insert(agent, name.clone());
         name
     }
 }

@@ -77,6 +77,13 @@ pub(super) fn translate<'a>(
         check.todo("Assumed: this unknown checktype is `negotiate`. Correct it if it is not.");
     }
     check.block = translate_timing(section, line, (meaning, negotiates));
+    if meaning == "MISC_CHECK" {
+        let program = command.filter(|_| !negotiates).map(|it| it.value);
+        let replaced = program.or(named).or(service.map(|(name, ..)| name));
+        check
+            .block
+            .extend(replaced.map(|it| line.rename("replaces", it)));
+    }
     let usual = service.map(|(_, usual, _)| usual);
     let usual = usual.filter(|usual| *usual != 0 && !server.has_port);
     if !matches!(meaning, "MISC_CHECK" | "PING_CHECK") {
@@ -171,8 +178,8 @@ fn translate_url(section: &Section<'_>, line: &Setting<'_>, texts: [Text<'_>; 2]
                 "ldirectord followed a redirect. ATM accepts it without asking for its target.",
             );
         }
-        // Servers redirect folders and applications, but hardly a file that exists for the check.
-        Some(_) if file.is_some_and(|name| name.contains('.')) => url.note(
+        // Servers redirect folders and applications, but hardly a page that exists for the check.
+        Some(_) if file.is_some_and(is_for_checks) => url.note(
             "ldirectord followed a redirect, but ATM does not. `atmctl status` shows before the \
              switch whether the servers pass.",
         ),
@@ -195,6 +202,12 @@ fn translate_url(section: &Section<'_>, line: &Setting<'_>, texts: [Text<'_>; 2]
         url.block.push(method);
     }
     url
+}
+
+/// Returns true if the last part of a path is a file's name, or a usual one for a health page.
+fn is_for_checks(name: &str) -> bool {
+    let usual = ["alive", "health", "live", "ping", "ready"];
+    name.contains('.') || usual.iter().any(|start| name.starts_with(start))
 }
 
 /// Translates what the check of a `service` other than HTTP sends and expects.
