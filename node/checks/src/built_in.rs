@@ -26,6 +26,12 @@ pub enum BuiltInCheck {
     Dns,
     /// LDAP (RFC 4511): `ldapAgent`.
     Ldap,
+    /// PostgreSQL: `postgresql`.
+    Postgresql,
+    /// MySQL and MariaDB: `mysql`.
+    Mysql,
+    /// The health service of gRPC: `grpc`.
+    Grpc,
 }
 
 impl BuiltInCheck {
@@ -41,6 +47,29 @@ impl BuiltInCheck {
         ("ldapAgent", Self::Ldap),
     ];
 
+    /// Maps each plain name to its check. These are no programs, because `mysql` and `ftp` exist.
+    pub const NAMES: [(&'static str, Self); 12] = [
+        ("http", Self::Http),
+        ("connect", Self::Connect),
+        ("smtp", Self::Smtp),
+        ("pop3", Self::Pop),
+        ("imap", Self::Imap),
+        ("ftp", Self::Ftp),
+        ("nntp", Self::Nntp),
+        ("dns", Self::Dns),
+        ("ldap", Self::Ldap),
+        ("postgresql", Self::Postgresql),
+        ("mysql", Self::Mysql),
+        ("grpc", Self::Grpc),
+    ];
+
+    /// Returns the check with this plain name or program name.
+    #[must_use]
+    pub fn by_name(name: &str) -> Option<Self> {
+        let mut names = Self::NAMES.into_iter().chain(Self::PROGRAMS);
+        names.find_map(|(known, built_in)| (known == name).then_some(built_in))
+    }
+
     /// Returns the check for a program name or path. Only the file name is compared, and case
     /// matters.
     #[must_use]
@@ -52,7 +81,7 @@ impl BuiltInCheck {
             .map(|(_, built_in)| built_in)
     }
 
-    /// Returns the check's program name, or `None` for `connect`.
+    /// Returns the check's program name, if it has one.
     #[must_use]
     pub fn program(self) -> Option<&'static str> {
         let mut programs = Self::PROGRAMS.into_iter();
@@ -65,25 +94,22 @@ impl BuiltInCheck {
     #[must_use]
     pub fn has_starttls(self) -> bool {
         match self {
-            Self::Smtp | Self::Pop | Self::Imap | Self::Ftp | Self::Nntp | Self::Ldap => true,
-            Self::Http | Self::Connect | Self::Dns => false,
-        }
-    }
-
-    /// Returns true if the check cannot run over UDP. `connect` supports UDP if `send` is set.
-    #[must_use]
-    pub fn is_tcp_only(self) -> bool {
-        match self {
-            Self::Dns => false,
-            Self::Http
-            | Self::Connect
-            | Self::Smtp
+            Self::Smtp
             | Self::Pop
             | Self::Imap
             | Self::Ftp
             | Self::Nntp
-            | Self::Ldap => true,
+            | Self::Ldap
+            | Self::Postgresql
+            | Self::Mysql => true,
+            Self::Http | Self::Connect | Self::Dns | Self::Grpc => false,
         }
+    }
+
+    /// Returns true if the check cannot run over UDP.
+    #[must_use]
+    pub fn is_tcp_only(self) -> bool {
+        !matches!(self, Self::Dns | Self::Connect)
     }
 }
 

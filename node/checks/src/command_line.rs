@@ -15,9 +15,10 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use crate::built_in::{BuiltInCheck, Target, Transport};
+use crate::certificate::{BadRoots, Roots};
 use crate::login::{BadLogin, Login};
 use crate::options::{BadOption, Options, Statuses, Tls};
-use crate::protocol::{checked_name, checked_path};
+use crate::protocol::{RecordType, checked_name, checked_path};
 use crate::{check_within, tls};
 
 const EXIT_CODES: &str =
@@ -59,6 +60,10 @@ struct CheckArgs {
     #[arg(long)]
     verify: bool,
 
+    /// Check the certificate against the roots in this PEM file
+    #[arg(long, value_name = "FILE", value_parser = parse_roots)]
+    ca_file: Option<Roots>,
+
     /// The time limit for the whole check, 10ms to 24h
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_timeout)]
     timeout: Duration,
@@ -79,20 +84,59 @@ struct CheckArgs {
     #[arg(long, value_name = "FILE", value_parser = parse_login)]
     login: Option<Login>,
 
-    /// The name to look up
-    #[arg(long, value_name = "NAME", default_value = "localhost", value_parser = parse_query)]
-    query: String,
+    /// DNS: the name to look up [default: localhost]. gRPC: the service to ask about
+    #[arg(long, value_name = "NAME")]
+    query: Option<String>,
+
+    /// The type of the records to ask for
+    #[arg(long, value_name = "TYPE", default_value = "A")]
+    query_type: RecordType,
+
+    /// A text that one record of the answer must have
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    answer: Option<String>,
+
+    /// The database to connect to
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
+
+    /// Fail if the server is a standby
+    #[arg(long, value_name = "KIND", value_parser = ["read-only"], requires = "login")]
+    standby: Option<String>,
 }
 
 /// Returns true if `built_in` supports the named option.
 fn supports_option(built_in: BuiltInCheck, option: &str) -> bool {
+    use BuiltInCheck::{Connect, Dns, Grpc, Http, Mysql, Postgresql};
     match option {
-        "path" | "expect" | "expect_body" => built_in == BuiltInCheck::Http,
-        "query" => built_in == BuiltInCheck::Dns,
-        "login" => built_in != BuiltInCheck::Dns,
+        "path" | "expect" | "expect_body" => built_in == Http,
+        "query" => matches!(built_in, Dns | Grpc),
+        "query_type" | "answer" => built_in == Dns,
+        "database" | "standby" => matches!(built_in, Postgresql | Mysql),
+        "login" => !matches!(built_in, Connect | Dns | Grpc),
         "starttls" => built_in.has_starttls(),
         _ => true,
     }
+}
+
+/// Returns the long options of a check, without their dashes.
+#[must_use]
+pub fn options_of(built_in: BuiltInCheck) -> Vec<String> {
+    let command = CheckArgs::command();
+    let all = command.get_arguments();
+    let own = all.filter(|it| supports_option(built_in, it.get_id().as_str()));
+    own.filter_map(|it| Some(it.get_long()?.to_owned()))
+        .collect()
+}
+
+/// Returns the options that a command line gives to a check. `argv` begins with the program's name.
+///
+/// # Errors
+///
+/// Returns the message for a usage error.
+pub fn parse_options(built_in: BuiltInCheck, argv: &[OsString]) -> Result<Options, String> {
+    let args = parse(built_in, "atm-agent", argv).map_err(|error| error.to_string())?;
+    Ok(args.options(built_in))
 }
 
 /// Runs the check named by the program name or, failing that, by the first argument. `argv` is the
@@ -101,12 +145,19 @@ fn supports_option(built_in: BuiltInCheck, option: &str) -> bool {
 pub fn run(argv: Vec<OsString>) -> ExitCode {
     for (at, word) in argv.iter().enumerate().take(2) {
         if let Some(built_in) = BuiltInCheck::by_program(word) {
-            return run_built_in(built_in, &argv[at..]);
+            let name = built_in.program().unwrap_or("atm-agent");
+            return run_built_in(built_in, name, &argv[at..]);
         }
     }
+    for (name, built_in) in BuiltInCheck::NAMES {
+        if argv.get(1).is_some_and(|word| word == name) {
+            return run_built_in(built_in, name, &argv[1..]);
+        }
+    }
+    let plain = BuiltInCheck::NAMES.map(|(name, _)| name).join(" ");
     let names = BuiltInCheck::PROGRAMS.map(|(name, _)| name).join(" ");
     let usage = format!(
-        "Usage: atm-agent <AGENT> [OPTIONS] <SERVER-IP> <PORT> <SOCKTYPE>\n\nAgents: {names}\n"
+        "Usage: atm-agent <CHECK|AGENT> [OPTIONS] <SERVER-IP> <PORT> <SOCKTYPE>\n\nChecks: {plain}\nAgents: {names}\n"
     );
     if argv.iter().any(|word| word == "--help" || word == "-h") {
         let _ignored = io::stdout().write_all(usage.as_bytes());
@@ -117,8 +168,7 @@ pub fn run(argv: Vec<OsString>) -> ExitCode {
 }
 
 /// Parses the command line, runs the check, and prints the reason if it fails.
-fn run_built_in(built_in: BuiltInCheck, argv: &[OsString]) -> ExitCode {
-    let name = built_in.program().unwrap_or("agent");
+fn run_built_in(built_in: BuiltInCheck, name: &'static str, argv: &[OsString]) -> ExitCode {
     let args = match parse(built_in, name, argv) {
         Ok(args) => args,
         Err(error) => return print_usage_error(name, &error),
@@ -181,6 +231,9 @@ fn parse(
     for id in foreign() {
         command = command.mut_arg(id, |argument| argument.hide(true));
     }
+    if built_in == BuiltInCheck::Dns {
+        command = command.mut_arg("query", |argument| argument.value_parser(parse_query));
+    }
     let matches = command.clone().try_get_matches_from(argv)?;
     let was_given = |id: &&String| matches.value_source(id) == Some(ValueSource::CommandLine);
     if let Some(id) = foreign().find(was_given) {
@@ -206,14 +259,18 @@ impl CheckArgs {
             (_, _, true) => Tls::None,
             (false, false, false) => Tls::usual(built_in, self.socktype, self.port),
         };
+        let text = self.expect_body.as_ref().or(self.answer.as_ref());
         Options {
             tls,
             server_name: self.server_name.clone(),
-            verify: self.verify,
+            verify: (self.ca_file.clone()).or(self.verify.then_some(Roots::System)),
             path: self.path.clone(),
             expect: self.expect.clone(),
-            expect_text: self.expect_body.clone().map(String::into_bytes),
+            expect_text: text.map(|text| text.as_bytes().to_vec()),
             query: self.query.clone(),
+            query_type: self.query_type,
+            database: self.database.clone(),
+            standby_text: self.standby.clone().map(String::into_bytes),
             login: self.login.clone(),
             ..Options::default()
         }
@@ -231,6 +288,10 @@ fn parse_server_name(text: &str) -> Result<String, BadOption> {
 
 fn parse_login(path: &str) -> Result<Login, BadLogin> {
     Login::read(Path::new(path))
+}
+
+fn parse_roots(path: &str) -> Result<Roots, BadRoots> {
+    Roots::read(Path::new(path))
 }
 
 fn parse_path(text: &str) -> Result<String, BadOption> {

@@ -3,6 +3,8 @@
 //! Invariant: an IO error drops the stream, so nothing is sent after it.
 
 use std::net::IpAddr;
+use std::pin::Pin;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -11,7 +13,7 @@ use tokio::net::TcpStream;
 use crate::built_in::Target;
 use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::Options;
-use crate::tls;
+use crate::{certificate, tls};
 
 /// The maximum length of a response line, in bytes. IMAP capability lists need more than the 512
 /// bytes that SMTP and POP3 allow.
@@ -42,12 +44,15 @@ pub(crate) struct CheckSession<'p> {
     own_address: IpAddr,
     pub(crate) target: &'p Target,
     pub(crate) options: &'p Options,
-    progress: &'p CurrentStep,
+    pub(crate) progress: &'p CurrentStep,
     quit_sent: bool,
+    /// The bytes that end the session politely in its present state, in place of the quit command.
+    /// They are also sent if the check times out or is dropped.
+    pub(crate) parting: Vec<u8>,
 }
 
 impl<'p> CheckSession<'p> {
-    /// Connects to the target, and performs the TLS handshake if TLS is implicit.
+    /// Connects to the target, without TLS.
     pub(crate) async fn open(
         target: &'p Target,
         options: &'p Options,
@@ -59,11 +64,8 @@ impl<'p> CheckSession<'p> {
             .await
             .map_err(failed)?;
         let own_address = stream.local_addr().map_err(failed)?.ip();
-        let mut connection = Self::over(Box::new(stream), own_address, (target, options), progress);
-        if options.tls == crate::Tls::Implicit {
-            connection.encrypt().await?;
-        }
-        Ok(connection)
+        let stream = Box::new(stream);
+        Ok(Self::over(stream, own_address, (target, options), progress))
     }
 
     /// Wraps a stream that is already connected.
@@ -83,6 +85,7 @@ impl<'p> CheckSession<'p> {
             options,
             progress,
             quit_sent: false,
+            parting: Vec::new(),
         }
     }
 
@@ -98,15 +101,41 @@ impl<'p> CheckSession<'p> {
     /// Upgrades the connection to TLS. Fails if unread plaintext is buffered, because an attacker
     /// could have injected it.
     pub(crate) async fn encrypt(&mut self) -> Result<(), CheckFailure> {
+        self.encrypt_for(None).await
+    }
+
+    /// Like [`Self::encrypt`], but offers `protocol` by ALPN. If only the certificate is at fault,
+    /// the session stays open, so that it can be ended properly.
+    pub(crate) async fn encrypt_for(
+        &mut self,
+        protocol: Option<&[u8]>,
+    ) -> Result<(), CheckFailure> {
         self.progress.set(&HANDSHAKE);
         if !self.unread.is_empty() {
             let quoted_unread = crate::text::quoted(&self.unread);
             return Err(HANDSHAKE.failed(Cause::Unencrypted(quoted_unread)));
         }
         let stream = self.stream.take().ok_or_else(|| closed_error(&HANDSHAKE))?;
-        let encrypted = Box::pin(tls::client(stream, self.target, self.options)).await;
-        self.stream = Some(encrypted.map_err(|cause| HANDSHAKE.failed(cause))?);
-        Ok(())
+        let failed = |cause| HANDSHAKE.failed(cause);
+        let name = tls::name_of(self.target, self.options).map_err(failed)?;
+        let handshake = tls::client(stream, name.clone(), self.options, protocol);
+        let encrypted = Box::pin(handshake).await.map_err(failed)?;
+        let chain = encrypted.get_ref().1.peer_certificates();
+        let chain = chain.unwrap_or_default();
+        *self.progress.expires.lock() = chain.first().and_then(certificate::expiry);
+        let roots = self.options.verify.as_ref();
+        let verified = roots.map_or(Ok(()), |roots| roots.verify(chain, &name));
+        self.stream = Some(Box::new(encrypted));
+        verified.map_err(failed)
+    }
+
+    /// Lends the stream to a library. The caller must bound what it reads.
+    pub(crate) fn stream(
+        &mut self,
+        step: &Step,
+    ) -> Result<&mut Box<dyn CheckStream>, CheckFailure> {
+        self.progress.set(step);
+        self.stream.as_mut().ok_or_else(|| closed_error(step))
     }
 
     pub(crate) async fn send(&mut self, step: &Step, command: &[u8]) -> Result<(), CheckFailure> {
@@ -239,7 +268,10 @@ impl<'p> CheckSession<'p> {
     /// Waits for the server's reply only if the check succeeded. Returns within `time_limit`.
     pub(crate) async fn close(mut self, quit: &QuitCommand, succeeded: bool, time_limit: Duration) {
         let closing = async {
-            if !self.quit_sent && !quit.command.is_empty() {
+            let parting = std::mem::take(&mut self.parting);
+            if !parting.is_empty() {
+                self.send(&CLOSING, &parting).await?;
+            } else if !self.quit_sent && !quit.command.is_empty() {
                 self.send(&CLOSING, quit.command).await?;
                 if let (true, Some(last)) = (succeeded, quit.last_line) {
                     while !self.line(&CLOSING).await?.starts_with(last) {}
@@ -252,6 +284,18 @@ impl<'p> CheckSession<'p> {
             Ok::<_, CheckFailure>(())
         };
         let _ignored = tokio::time::timeout(time_limit, closing).await;
+    }
+}
+
+impl Drop for CheckSession<'_> {
+    fn drop(&mut self) {
+        if let Some(stream) = &mut self.stream
+            && !self.parting.is_empty()
+        {
+            // The socket's buffer has room for a few bytes, so one attempt is enough.
+            let mut context = Context::from_waker(Waker::noop());
+            let _ignored = Pin::new(stream).poll_write(&mut context, &self.parting);
+        }
     }
 }
 

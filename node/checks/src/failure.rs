@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -57,6 +57,7 @@ impl CheckFailure {
             Cause::Io(error) => is_local_error(error),
             Cause::Local(_) => true,
             Cause::Response(_)
+            | Cause::LoginRefused(_)
             | Cause::Standby
             | Cause::Closed(_)
             | Cause::Tls(_)
@@ -79,6 +80,7 @@ impl CheckFailure {
             }
             Cause::TimedOut(_) | Cause::Local(_) => false,
             Cause::Response(_)
+            | Cause::LoginRefused(_)
             | Cause::Standby
             | Cause::Closed(_)
             | Cause::Tls(_)
@@ -86,6 +88,18 @@ impl CheckFailure {
             | Cause::TooManyLines
             | Cause::TooManyBytes
             | Cause::Unencrypted(_) => true,
+        }
+    }
+
+    /// Marks a wrong response as a refusal of the check's login, if `is_refusal` says so of its
+    /// text, which is passed without quotes and in upper case.
+    pub(crate) fn login_refused_if(self, is_refusal: impl FnOnce(&str) -> bool) -> Self {
+        let Cause::Response(text) = &self.cause else {
+            return self;
+        };
+        match is_refusal(&text.trim_matches('"').to_ascii_uppercase()) {
+            true => self.step.failed(Cause::LoginRefused(text.clone())),
+            false => self,
         }
     }
 
@@ -110,11 +124,13 @@ impl CheckFailure {
     /// Searching the reply for the password is not enough, because a server may echo only part of a
     /// command, or change its case or encoding.
     pub(crate) fn without_text(self) -> Self {
+        let code = |text: &str| match status_code(text) {
+            Some(code) => format!("{code} ({WITHHELD})"),
+            None => format!("unexpected ({WITHHELD})"),
+        };
         let cause = match self.cause {
-            Cause::Response(text) => Cause::Response(match status_code(&text) {
-                Some(code) => format!("{code} ({WITHHELD})"),
-                None => format!("unexpected ({WITHHELD})"),
-            }),
+            Cause::Response(text) => Cause::Response(code(&text)),
+            Cause::LoginRefused(text) => Cause::LoginRefused(code(&text)),
             Cause::Closed(_) => Cause::Closed(Vec::new()),
             Cause::Unencrypted(_) => Cause::Unencrypted(WITHHELD.to_owned()),
             harmless @ (Cause::Io(_)
@@ -142,6 +158,7 @@ fn status_code(text: &str) -> Option<String> {
         }
         ("HTTP/1.0" | "HTTP/1.1", code) if is_number(code) => Some(code.to_owned()),
         ("resultCode", code) if is_number(code) => Some(format!("resultCode {code}")),
+        ("SQLSTATE", code) if code.len() == 5 => Some(format!("SQLSTATE {code}")),
         // The first line of a multi-line reply has a hyphen after the code.
         (word, _) => {
             let code = word.split('-').next()?;
@@ -174,6 +191,10 @@ pub enum Cause {
     /// The server sent an unexpected response, stored here quoted and escaped.
     #[error("the answer was {0}")]
     Response(String),
+    /// The server does not accept the check's own login, which says nothing about its clients.
+    /// Holds the response, as [`Cause::Response`] does.
+    #[error("the answer was {0}")]
+    LoginRefused(String),
     /// The server works, but is not the primary.
     #[error("the server is a standby")]
     Standby,
@@ -214,12 +235,16 @@ fn after(partial: &[u8]) -> String {
     }
 }
 
-/// Records the current step of a check, so that a timeout error can name it.
+/// Records what a check has seen so far, because a timeout drops the check itself.
 #[derive(Default)]
 pub(crate) struct CurrentStep {
     step: Mutex<Option<Step>>,
     /// The start of the reply, quoted, while the check is still waiting for the expected text.
     reply: Mutex<Option<String>>,
+    /// True while the check has passed unless the server objects.
+    pub(crate) silence_passes: Mutex<bool>,
+    /// The time at which the server's certificate expires.
+    pub(crate) expires: Mutex<Option<SystemTime>>,
 }
 
 impl CurrentStep {

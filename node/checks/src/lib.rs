@@ -19,7 +19,7 @@
 //!
 //! Certificates are verified only if [`Options::verify`] is set. Otherwise a certificate that has
 //! expired, or that names the VIP rather than the server, would take all servers out of rotation at
-//! once.
+//! once. [`examine`] reports when a certificate expires, whether it is verified or not.
 //!
 //! The checks support TLS 1.2 and 1.3 with any key and signature type. A check fails if the server
 //! offers only what rustls does not implement: older TLS versions, RSA or DHE key exchange, or CBC
@@ -34,16 +34,21 @@
 //! - `simple-dns` (MIT) has one dependency, whereas `hickory-proto` would add about thirty.
 //! - `base64` (MIT or Apache-2.0) encodes HTTP and SMTP credentials.
 //! - `getrandom` (MIT or Apache-2.0) generates DNS query IDs.
+//! - `postgres-protocol` (MIT or Apache-2.0) has PostgreSQL's messages and SCRAM.
+//! - `h2` and `http` (MIT) and `prost` (Apache-2.0) carry the gRPC call. `atmd` has them anyway.
+//! - `x509-parser` (MIT or Apache-2.0) reads a certificate's dates.
 //! - `nix` (MIT) looks up users through the system's name service.
 //!
 //! The LDAP client is hand-written, because it needs only a few fixed requests and their result
-//! codes, and `ldap3_proto` is licensed under the MPL.
+//! codes, and `ldap3_proto` is licensed under the MPL. The MySQL client is hand-written too,
+//! because `mysql_common` has 35,000 lines and needs zlib, `regex` and big numbers.
 
 // A write to stderr can block. In the daemon only `node/src/telemetry.rs` writes there, and it
 // never makes the caller wait.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod built_in;
+mod certificate;
 pub mod command_line;
 mod connection;
 mod failure;
@@ -55,13 +60,15 @@ mod protocol;
 mod text;
 mod tls;
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 pub use built_in::{BuiltInCheck, Target, Transport};
+pub use certificate::{BadRoots, Roots};
 pub use connection::{BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
 pub use failure::{Cause, CheckFailure, Step, is_local_error};
 pub use login::{BadLogin, Login};
 pub use options::{BadOption, Options, Statuses, Tls};
+pub use protocol::RecordType;
 
 use failure::CurrentStep;
 
@@ -83,16 +90,37 @@ pub async fn check_within(
     options: &Options,
     limit: Duration,
 ) -> Result<(), CheckFailure> {
+    examine(built_in, target, options, limit).await.result
+}
+
+/// What one check has found.
+#[derive(Debug)]
+pub struct Outcome {
+    pub result: Result<(), CheckFailure>,
+    /// The time at which the server's certificate expires, if the check has seen one.
+    pub expires: Option<SystemTime>,
+}
+
+/// Like [`check_within`], but also reports on the server's certificate.
+pub async fn examine(
+    built_in: BuiltInCheck,
+    target: &Target,
+    options: &Options,
+    limit: Duration,
+) -> Outcome {
     let begin = Instant::now();
     let progress = CurrentStep::default();
-    let transaction = protocol::run_check(built_in, target, options, &progress);
-    match tokio::time::timeout(limit, transaction).await {
+    let transaction = protocol::run_check(built_in, target, options, &progress, limit);
+    let result = match tokio::time::timeout(limit, transaction).await {
         Ok(finished) => {
             let left = limit.saturating_sub(begin.elapsed());
             finished.close(left.min(QUIT_TIMEOUT)).await
         }
+        Err(_elapsed) if *progress.silence_passes.lock() => Ok(()),
         Err(_elapsed) => Err(protocol::withhold(progress.timed_out(limit), options)),
-    }
+    };
+    let expires = *progress.expires.lock();
+    Outcome { result, expires }
 }
 
 #[cfg(test)]

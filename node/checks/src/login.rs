@@ -59,7 +59,7 @@ impl Login {
         Self::parse(&text).ok_or(BadLogin::Malformed)
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let line = text.strip_suffix('\n').unwrap_or(text);
         let (name, password) = line.strip_suffix('\r').unwrap_or(line).split_once(':')?;
         let fits = |part: &str| {

@@ -4,8 +4,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use crate::built_in::{BuiltInCheck, Transport};
+use crate::built_in::{BuiltInCheck, Target, Transport};
+use crate::certificate::Roots;
 use crate::login::Login;
+use crate::protocol::RecordType;
 
 /// Options of a health check. The defaults match the original product's checks, which take no
 /// options.
@@ -16,12 +18,12 @@ pub struct Options {
     /// The host name for TLS SNI, the HTTP `Host` header and certificate verification. Defaults to
     /// the IP address.
     pub server_name: Option<String>,
-    /// The address to send in the `Host` header instead of the target's, unless `server_name` is
-    /// set.
+    /// The address by which clients know the server, if that is not the target's. It stands in for
+    /// a missing `server_name`.
     pub known_as: Option<IpAddr>,
-    /// Whether to verify the certificate against the system's roots. The crate documentation
-    /// explains why this is off by default.
-    pub verify: bool,
+    /// The roots against which the certificate is verified. The crate documentation explains why
+    /// there are none by default.
+    pub verify: Option<Roots>,
     /// The HTTP path to request. Must begin with `/` and may include a query string.
     pub path: String,
     /// The HTTP status codes that indicate a healthy server.
@@ -29,14 +31,19 @@ pub struct Options {
     /// The text that `connect` sends. If [`login`](Self::login) is set, it fills in the `{name}`
     /// and `{password}` placeholders.
     pub send: Option<Vec<u8>>,
-    /// The text expected in a healthy server's HTTP body or reply to `connect`.
+    /// The text expected in a healthy server's HTTP body, DNS answer or reply to `connect`.
     pub expect_text: Option<Vec<u8>>,
     /// The text that identifies a standby server, in the reply to `connect` or anywhere in an HTTP
     /// response. If it precedes the expected text, the check ends with
-    /// [`Cause::Standby`](crate::Cause::Standby).
+    /// [`Cause::Standby`](crate::Cause::Standby). With any text, a database is a standby if it is
+    /// read-only.
     pub standby_text: Option<Vec<u8>>,
-    /// The name that the DNS check looks up.
-    pub query: String,
+    /// The name that the DNS check looks up, or the service about which the gRPC check asks.
+    pub query: Option<String>,
+    /// The type of the records that the DNS check asks for.
+    pub query_type: RecordType,
+    /// The database to which the PostgreSQL or MySQL check connects.
+    pub database: Option<String>,
     /// The credentials to log in with, if any.
     pub login: Option<Login>,
     /// The source port of a check over UDP, which other sockets may share. 0 lets the kernel
@@ -52,15 +59,15 @@ impl Default for Options {
             tls: Tls::None,
             server_name: None,
             known_as: None,
-            verify: false,
+            verify: None,
             path: "/".to_owned(),
             expect: Statuses::default(),
             send: None,
             expect_text: None,
             standby_text: None,
-            // Resolvers answer this name locally (RFC 6761 §6.3), so the check does not depend on
-            // their upstream servers.
-            query: "localhost".to_owned(),
+            query: None,
+            query_type: RecordType::default(),
+            database: None,
             login: None,
             source_port: 0,
             interface: None,
@@ -81,6 +88,16 @@ impl Options {
             ..Self::default()
         }
     }
+
+    /// Returns the host as it appears in a URL: the server's name, or else an address.
+    pub(crate) fn host(&self, target: &Target) -> Result<String, BadOption> {
+        let address = self.known_as.unwrap_or(target.address);
+        match (&self.server_name, address) {
+            (Some(name), _) => crate::tls::server_name(name).map(|_| name.clone()),
+            (None, IpAddr::V4(address)) => Ok(address.to_string()),
+            (None, IpAddr::V6(address)) => Ok(format!("[{address}]")),
+        }
+    }
 }
 
 /// Whether and when a connection is encrypted.
@@ -92,7 +109,7 @@ pub enum Tls {
     /// TLS starts as soon as the connection is open.
     Implicit,
     /// TLS starts after the protocol's upgrade command: STARTTLS (SMTP, IMAP, NNTP, LDAP), STLS
-    /// (POP3) or AUTH TLS (FTP).
+    /// (POP3), AUTH TLS (FTP) or SSLRequest (PostgreSQL, MySQL).
     StartTls,
 }
 
@@ -110,7 +127,7 @@ impl Tls {
             | (BuiltInCheck::Imap, 993)
             | (BuiltInCheck::Ftp, 990)
             | (BuiltInCheck::Nntp, 563)
-            | (BuiltInCheck::Http, 443)
+            | (BuiltInCheck::Http | BuiltInCheck::Grpc, 443)
             | (BuiltInCheck::Ldap, 636)
             | (BuiltInCheck::Dns, 853) => Self::Implicit,
             _ => Self::None,
@@ -208,6 +225,8 @@ pub enum BadOption {
         "{0:?} is not a DNS name: write labels of 1 to 63 bytes with dots between them, at most 253 bytes"
     )]
     Query(String),
+    #[error("{0:?} is not a record type: write A, AAAA, SOA, NS, MX, TXT, SRV, PTR or CNAME")]
+    RecordType(String),
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! TLS client sessions, with or without certificate verification.
+//! TLS client sessions. `certificate.rs` judges the certificate afterwards.
 //!
 //! Sessions are never resumed. Each check should test the full handshake, and several servers may
 //! share one name.
@@ -6,15 +6,14 @@
 use std::sync::{Arc, LazyLock};
 
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{
-    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-};
+use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use crate::built_in::Target;
 use crate::connection::CheckStream;
@@ -27,71 +26,62 @@ pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, BadOption> 
     ServerName::try_from(name.to_owned()).map_err(|_| BadOption::ServerName(name.to_owned()))
 }
 
-/// Performs the client side of the TLS handshake.
+/// Returns the name that the server's certificate should have.
+pub(crate) fn name_of(target: &Target, options: &Options) -> Result<ServerName<'static>, Cause> {
+    match &options.server_name {
+        Some(name) => server_name(name).map_err(|error| Cause::Local(error.to_string())),
+        None => Ok(options.known_as.unwrap_or(target.address).into()),
+    }
+}
+
+/// Performs the client side of the TLS handshake, and offers `protocol` by ALPN (RFC 7301).
 pub(crate) async fn client(
     stream: Box<dyn CheckStream>,
-    target: &Target,
+    name: ServerName<'static>,
     options: &Options,
-) -> Result<Box<dyn CheckStream>, Cause> {
-    // Loading the system's roots takes milliseconds, and hundreds of checks may run per second.
+    protocol: Option<&[u8]>,
+) -> Result<TlsStream<Box<dyn CheckStream>>, Cause> {
     static VERIFYING: LazyLock<Result<Arc<ClientConfig>, String>> =
         LazyLock::new(|| client_config(true));
     static TRUSTING: LazyLock<Result<Arc<ClientConfig>, String>> =
         LazyLock::new(|| client_config(false));
-    let name = match &options.server_name {
-        Some(name) => server_name(name).map_err(|error| Cause::Local(error.to_string()))?,
-        None => ServerName::from(target.address),
+    let config = match options.verify {
+        Some(_) => &*VERIFYING,
+        None => &*TRUSTING,
     };
-    let config = if options.verify {
-        &*VERIFYING
-    } else {
-        &*TRUSTING
-    };
-    let config = config.clone().map_err(Cause::Local)?;
-    let handshake = TlsConnector::from(config).connect(name, stream).await;
-    match handshake {
-        Ok(session) => Ok(Box::new(session)),
-        // TLS errors arrive wrapped in an `io::Error`. An error without an inner one comes from the
-        // socket.
-        Err(error) if error.get_ref().is_some() => Err(Cause::Tls(plain(&error.to_string()))),
-        Err(error) => Err(Cause::Io(error)),
+    let mut config = config.clone().map_err(Cause::Local)?;
+    if let Some(protocol) = protocol {
+        Arc::make_mut(&mut config).alpn_protocols = vec![protocol.to_vec()];
     }
+    let handshake = TlsConnector::from(config).connect(name, stream).await;
+    // TLS errors arrive wrapped in an `io::Error`. An error without an inner one comes from the
+    // socket.
+    handshake.map_err(|error| match error.get_ref() {
+        Some(_) => Cause::Tls(plain(&error.to_string())),
+        None => Cause::Io(error),
+    })
 }
 
 fn client_config(verify: bool) -> Result<Arc<ClientConfig>, String> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let provider = ring::default_provider();
+    let signatures = verify.then_some(provider.signature_verification_algorithms);
+    let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
-    let builder = match verify {
-        true => builder.with_root_certificates(system_roots()?),
-        false => builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate)),
-    };
-    let mut config = builder.with_no_client_auth();
+        .map_err(|error| error.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate { signatures }))
+        .with_no_client_auth();
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 
-fn system_roots() -> Result<RootCertStore, String> {
-    let found = rustls_native_certs::load_native_certs();
-    let mut roots = RootCertStore::empty();
-    // Skip unparsable roots. Certificates that depend on them will fail verification.
-    let (usable, _damaged) = roots.add_parsable_certificates(found.certs);
-    if usable == 0 {
-        let why = found.errors.first();
-        let why = why.map_or_else(String::new, |error| format!(" ({error})"));
-        return Err(format!(
-            "this host has no roots to check certificates against{why}: install ca-certificates, or leave --verify out"
-        ));
-    }
-    Ok(roots)
-}
-
-/// Accepts any certificate and any signature, so that a check does not depend on the certificate's
-/// age, encoding or owner.
+/// Accepts any certificate, so that a handshake does not depend on its age, encoding or owner.
 #[derive(Debug)]
-struct AcceptAnyCertificate;
+struct AcceptAnyCertificate {
+    /// The algorithms by which the server must prove that it has the certificate's key. Without
+    /// them, any signature is accepted too.
+    signatures: Option<WebPkiSupportedAlgorithms>,
+}
 
 impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
@@ -107,25 +97,34 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 
     fn verify_tls12_signature(
         &self,
-        _message: &[u8],
-        _cert: &CertificateDer<'_>,
-        _dss: &DigitallySignedStruct,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
+        match &self.signatures {
+            Some(known) => crypto::verify_tls12_signature(message, cert, dss, known),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
     }
 
     fn verify_tls13_signature(
         &self,
-        _message: &[u8],
-        _cert: &CertificateDer<'_>,
-        _dss: &DigitallySignedStruct,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
+        match &self.signatures {
+            Some(known) => crypto::verify_tls13_signature(message, cert, dss, known),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
     }
 
     /// Offers every signature scheme, because a server aborts the handshake if no scheme matches
     /// its key.
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        if let Some(known) = &self.signatures {
+            return known.supported_schemes();
+        }
         vec![
             SignatureScheme::ECDSA_NISTP256_SHA256,
             SignatureScheme::ECDSA_NISTP384_SHA384,

@@ -1,10 +1,11 @@
-//! A request and its reply over UDP.
+//! Requests over UDP, with or without a reply.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
+use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use crate::built_in::Target;
@@ -20,6 +21,10 @@ const SENDS_MAX: u32 = 10;
 /// The receive buffer size, in bytes. A DNS server may not send a larger response unless the client
 /// requests it (RFC 1035 §4.2.1, RFC 6891 §6.2.5). Longer datagrams are truncated.
 const DATAGRAM_BYTES_MAX: usize = 4096;
+
+/// The time for which each of two datagrams waits for "port unreachable". The first may be lost,
+/// and the probe path needs up to 200 ms to learn a server's MAC address.
+const REFUSAL_TIME: Duration = Duration::from_millis(300);
 
 fn bind(target: &Target, options: &Options) -> io::Result<UdpSocket> {
     let any: IpAddr = match target.address {
@@ -66,4 +71,23 @@ pub(super) async fn exchange(
             return outcome;
         }
     }
+}
+
+/// Sends empty datagrams, and fails if the network or the server's host refuses one.
+pub(super) async fn await_refusal(
+    target: &Target,
+    options: &Options,
+    limit: Duration,
+) -> io::Result<()> {
+    let socket = bind(target, options)?;
+    socket.connect(target.socket_address()).await?;
+    for _ in 0..2 {
+        socket.send(&[]).await?;
+        let news = socket.ready(Interest::READABLE | Interest::ERROR);
+        if let Ok(ready) = tokio::time::timeout(REFUSAL_TIME.min(limit / 3), news).await {
+            ready?;
+            break;
+        }
+    }
+    socket.take_error()?.map_or(Ok(()), Err)
 }

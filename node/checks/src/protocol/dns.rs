@@ -1,8 +1,9 @@
 //! The DNS check: one query (RFC 1035) over UDP, TCP (RFC 7766) or TLS (RFC 7858).
 
-use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
+use simple_dns::rdata::OPT;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE};
 
-use super::datagram;
+use super::{datagram, records};
 use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
@@ -13,6 +14,13 @@ const QUERY: Step = Step::new(
     "query",
     "an answer to the question with NOERROR or NXDOMAIN",
 );
+
+/// Resolvers answer this name locally (RFC 6761 §6.3), so the check does not depend on their
+/// upstream servers.
+const DEFAULT_NAME: &str = "localhost";
+
+/// The size of a reply that fits into any IPv6 packet (RFC 8200 §5).
+const REPLY_BYTES_MAX: u16 = 1232;
 
 /// The maximum number of unrelated datagrams to ignore. A few may be late responses to an earlier
 /// user of the port, but more suggest an attack.
@@ -31,22 +39,23 @@ pub(crate) fn checked_name(name: &str) -> Result<Name<'_>, BadOption> {
 
 pub(super) async fn over_tcp(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
     let options = connection.options;
-    let query = Query::new(&options.query)?;
+    let query = Query::new(options)?;
     let length = u16::try_from(query.bytes.len()).expect("a question is no longer than its name");
     let command = [&length.to_be_bytes(), &*query.bytes].concat();
-    connection.send(&QUERY, &command).await?;
-    let length = connection.read_exact(&QUERY, 2).await?;
+    let step = &query.step;
+    connection.send(step, &command).await?;
+    let length = connection.read_exact(step, 2).await?;
     let length = length
         .into_iter()
         .fold(0, |length, byte| length << 8 | usize::from(byte));
-    let answer = connection.read_exact(&QUERY, length).await?;
+    let answer = connection.read_exact(step, length).await?;
     match query.classify(&answer) {
-        Classification::Stray => Err(QUERY.failed(Cause::Response(format!(
+        Classification::Stray => Err(step.failed(Cause::Response(format!(
             "{}, to another question",
             quoted(&answer)
         )))),
         Classification::Healthy => Ok(()),
-        Classification::Unhealthy(cause) => Err(QUERY.failed(cause)),
+        Classification::Unhealthy(cause) => Err(step.failed(cause)),
     }
 }
 
@@ -55,8 +64,8 @@ pub(super) async fn over_udp(
     options: &Options,
     progress: &CurrentStep,
 ) -> Result<(), CheckFailure> {
-    progress.set(&QUERY);
-    let query = Query::new(&options.query)?;
+    let query = Query::new(options)?;
+    progress.set(&query.step);
     let mut stray = 0;
     let judge = |reply: &[u8]| match query.classify(reply) {
         Classification::Healthy => Some(Ok(())),
@@ -72,7 +81,7 @@ pub(super) async fn over_udp(
         }
     };
     let outcome = datagram::exchange(target, options, &query.bytes, judge).await;
-    outcome.map_err(|cause| QUERY.failed(cause))
+    outcome.map_err(|cause| query.step.failed(cause))
 }
 
 /// A DNS query and its encoded form.
@@ -80,6 +89,9 @@ struct Query {
     id: u16,
     question: Question<'static>,
     bytes: Vec<u8>,
+    /// The text that one record of the answer must have.
+    expected: Option<String>,
+    step: Step,
 }
 
 #[derive(Debug)]
@@ -91,19 +103,30 @@ enum Classification {
 }
 
 impl Query {
-    fn new(name: &str) -> Result<Self, CheckFailure> {
+    fn new(options: &Options) -> Result<Self, CheckFailure> {
         let unable = |why: String| QUERY.failed(Cause::Local(why));
         // A random ID makes responses hard to spoof (RFC 5452 §9.2).
         let mut id = [0; 2];
         getrandom::fill(&mut id).map_err(|error| unable(error.to_string()))?;
         let id = u16::from_be_bytes(id);
-        let name = checked_name(name)
+        let name = checked_name(options.query.as_deref().unwrap_or(DEFAULT_NAME))
             .map_err(|error| unable(error.to_string()))?
             .into_owned();
-        let question = Question::new(name, QTYPE::TYPE(TYPE::A), QCLASS::CLASS(CLASS::IN), false);
+        let kind = QTYPE::TYPE(options.query_type.0);
+        let question = Question::new(name, kind, QCLASS::CLASS(CLASS::IN), false);
         let mut packet = Packet::new_query(id);
         packet.set_flags(PacketFlag::RECURSION_DESIRED);
         packet.questions.push(question.clone());
+        let (expected, mut step) = (options.expect_text.as_deref(), QUERY);
+        if let Some(text) = expected {
+            step.expected = format!("a record with {}", quoted(text)).into();
+            // Without EDNS, the answer has only 512 bytes (RFC 6891 §6.2.3).
+            *packet.opt_mut() = Some(OPT {
+                opt_codes: Vec::new(),
+                udp_packet_size: REPLY_BYTES_MAX,
+                version: 0,
+            });
+        }
         let bytes = packet
             .build_bytes_vec()
             .map_err(|error| unable(error.to_string()))?;
@@ -111,6 +134,8 @@ impl Query {
             id,
             question,
             bytes,
+            expected: expected.map(|text| String::from_utf8_lossy(text).into_owned()),
+            step,
         })
     }
 
@@ -136,11 +161,33 @@ impl Query {
             // An error response may omit the question. Unbound does so when it refuses a query.
             (rcode, []) if rcode != RCODE::NoError => rcode_failure(bytes),
             (RCODE::NoError | RCODE::NameError, [question]) if self.is(question) => {
-                Classification::Healthy
+                self.search(&answer, bytes)
             }
             (_, [question]) if self.is(question) => rcode_failure(bytes),
             _ => Classification::Stray,
         }
+    }
+
+    /// Looks for the expected record. A truncated answer cannot show that it is missing, and a
+    /// server also sends one to limit a client's rate.
+    fn search(&self, answer: &Packet<'_>, bytes: &[u8]) -> Classification {
+        let Some(expected) = &self.expected else {
+            return Classification::Healthy;
+        };
+        let all = answer.answers.iter().map(|record| &record.rdata);
+        if answer.has_flags(PacketFlag::TRUNCATION)
+            || all.clone().any(|data| records::has(data, expected))
+        {
+            return Classification::Healthy;
+        }
+        if answer.rcode() != RCODE::NoError {
+            return rcode_failure(bytes);
+        }
+        let found = Vec::from_iter(all.filter_map(records::text_of));
+        Classification::Unhealthy(Cause::Response(match found.is_empty() {
+            true => "empty".to_owned(),
+            false => quoted(found.join(", ").as_bytes()),
+        }))
     }
 
     fn is(&self, question: &Question<'_>) -> bool {
@@ -178,6 +225,14 @@ mod tests {
     /// The DNS header holds an ID, flags and four counts (RFC 1035 §4.1.1).
     const HEADER_BYTES: usize = 12;
 
+    fn query_for(name: &str) -> Query {
+        let options = Options {
+            query: Some(name.to_owned()),
+            ..Options::default()
+        };
+        Query::new(&options).unwrap()
+    }
+
     fn answer(query: &Query, change: impl FnOnce(&mut Packet<'static>)) -> Vec<u8> {
         let mut packet = Packet::new_reply(query.id);
         packet.questions.push(query.question.clone());
@@ -187,8 +242,8 @@ mod tests {
 
     #[test]
     fn only_the_answer_to_the_question_counts() {
-        let query = Query::new("www.Example.com.").unwrap();
-        let other = Query::new("example.com").unwrap();
+        let query = query_for("www.Example.com.");
+        let other = query_for("example.com");
         let healthy = |bytes: &[u8]| matches!(query.classify(bytes), Classification::Healthy);
         let stray = |bytes: &[u8]| matches!(query.classify(bytes), Classification::Stray);
         assert!(healthy(&answer(&query, |_| {})));
@@ -216,7 +271,7 @@ mod tests {
 
     #[test]
     fn a_server_that_gives_no_answer_to_the_question_is_ill_and_says_how() {
-        let query = Query::new("localhost").unwrap();
+        let query = query_for("localhost");
         for (rcode, said) in [
             (RCODE::FormatError, "FORMERR (RCODE 1)"),
             (RCODE::ServerFailure, "SERVFAIL (RCODE 2)"),
@@ -234,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_refusal_need_not_repeat_the_question() {
-        let query = Query::new("localhost").unwrap();
+        let query = query_for("localhost");
         let bytes = answer(&query, |packet| {
             *packet.rcode_mut() = RCODE::Refused;
             packet.questions.clear();
@@ -255,7 +310,14 @@ mod tests {
             "d".repeat(61),
         ]
         .join(".");
-        for good in [".", "localhost", "localhost.", "a.b", &*longest] {
+        for good in [
+            ".",
+            "localhost",
+            "localhost.",
+            "a.b",
+            "_sip._udp.a",
+            &*longest,
+        ] {
             assert!(checked_name(good).is_ok(), "{good}");
         }
         for bad in ["", "..", ".a", "a..b", "a..", &long, &format!("{longest}e")] {
@@ -265,7 +327,7 @@ mod tests {
 
     #[test]
     fn no_bytes_are_too_strange() {
-        let query = Query::new("localhost").unwrap();
+        let query = query_for("localhost");
         fuzzing::bytes!(|bytes: &[u8]| {
             let _any = query.classify(bytes);
             let ours = [&query.id.to_be_bytes(), bytes].concat();

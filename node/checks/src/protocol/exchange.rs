@@ -1,15 +1,19 @@
 //! The `connect` check: optionally sends a request and searches the reply for a string. If neither
-//! is configured, it only tests that the TCP port is open.
+//! is configured, it only tests that the port is open.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use super::datagram;
 use super::search::Search;
 use crate::built_in::Target;
 use crate::connection::CheckSession;
-use crate::failure::{CheckFailure, CurrentStep, Step};
+use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::Options;
 use crate::text::quoted;
+
+/// It has the name of the step that opens a TCP connection, because it tests the same.
+const OPEN_PORT: Step = Step::new("connect", "an open UDP port");
 
 /// Returns true if the check neither sends nor expects any data.
 pub(super) const fn is_empty(options: &Options) -> bool {
@@ -50,6 +54,19 @@ pub(super) async fn over_udp(
     };
     let outcome = datagram::exchange(target, options, &request, judge).await;
     outcome.map_err(|cause| step.failed(cause))
+}
+
+/// Tests the UDP port of a service that need not reply.
+pub(super) async fn one_way(
+    target: &Target,
+    options: &Options,
+    progress: &CurrentStep,
+    limit: Duration,
+) -> Result<(), CheckFailure> {
+    progress.set(&OPEN_PORT);
+    *progress.silence_passes.lock() = true;
+    let outcome = datagram::await_refusal(target, options, limit).await;
+    outcome.map_err(|error| OPEN_PORT.failed(Cause::Io(error)))
 }
 
 fn step(options: &Options) -> Step {

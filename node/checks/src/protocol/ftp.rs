@@ -28,10 +28,12 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
     if let Some(login) = &options.login {
         let [name, password] = login.name_and_password();
         let user = format!("USER {name}\r\n");
-        let code = exchange(connection, &USER, user.as_bytes(), FORM, &[230, 331]).await?;
-        if code == 331 {
+        let refused = |failure: CheckFailure| failure.login_refused_if(is_refusal);
+        let code = exchange(connection, &USER, user.as_bytes(), FORM, &[230, 331]).await;
+        if code.map_err(refused)? == 331 {
             let pass = format!("PASS {password}\r\n");
-            exchange(connection, &PASS, pass.as_bytes(), FORM, &[202, 230]).await?;
+            let code = exchange(connection, &PASS, pass.as_bytes(), FORM, &[202, 230]).await;
+            code.map_err(refused)?;
         }
     }
     let [unknown, unimplemented, not_logged_in] = FEAT_UNAVAILABLE;
@@ -43,4 +45,9 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
         exchange(connection, &NOOP, b"NOOP\r\n", FORM, &[200, 530]).await?;
     }
     Ok(())
+}
+
+/// ProFTPD also replies with 530 when it has its maximum number of clients.
+fn is_refusal(reply: &str) -> bool {
+    reply.starts_with("530") && !reply.contains("MAXIMUM") && !reply.contains("TOO MANY")
 }

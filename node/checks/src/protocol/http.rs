@@ -2,7 +2,6 @@
 //! read only if there is text to search for.
 
 use std::borrow::Cow;
-use std::net::IpAddr;
 
 use super::search::Search;
 use crate::built_in::Target;
@@ -13,6 +12,8 @@ use crate::text::quoted;
 
 /// The start of a status line, up to the minor version.
 const HTTP_1: &[u8] = b"HTTP/1.";
+
+const UNAUTHORIZED: u16 = 401;
 
 /// The limit on the bytes between the chunks of a body. Each chunk takes time, however small it is.
 /// This is enough for a MiB in chunks of 64 bytes.
@@ -79,7 +80,10 @@ async fn check_response(
     }
     match is_healthy {
         true => Ok(()),
-        false => Err(get.answered(first_line(head))),
+        false => {
+            let failure = get.answered(first_line(head));
+            Err(failure.login_refused_if(|_| status == UNAUTHORIZED && options.login.is_some()))
+        }
     }
 }
 
@@ -125,15 +129,7 @@ fn chunk_size(line: &[u8]) -> Option<usize> {
 
 fn request(target: &Target, options: &Options) -> Result<String, BadOption> {
     let path = checked_path(&options.path)?;
-    let address = options.known_as.unwrap_or(target.address);
-    let host = match (&options.server_name, address) {
-        (Some(name), _) => {
-            crate::tls::server_name(name)?;
-            name.clone()
-        }
-        (None, IpAddr::V4(address)) => address.to_string(),
-        (None, IpAddr::V6(address)) => format!("[{address}]"),
-    };
+    let host = options.host(target)?;
     let port = match (options.tls, target.port) {
         (Tls::None, 80) | (Tls::Implicit | Tls::StartTls, 443) => String::new(),
         (_, port) => format!(":{port}"),

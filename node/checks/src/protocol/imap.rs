@@ -46,9 +46,19 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
     if let Some(login) = &options.login {
         let words = format!("a3 LOGIN {}\r\n", login.quoted().join(" "));
         connection.send(&LOGIN, words.as_bytes()).await?;
-        read_until_tag(connection, &LOGIN, "a3").await?;
+        let reply = read_until_tag(connection, &LOGIN, "a3").await;
+        reply.map_err(|failure| failure.login_refused_if(is_refusal))?;
     }
     Ok(())
+}
+
+/// A NO refuses the login, unless its code blames the server (RFC 5530 §3).
+fn is_refusal(reply: &str) -> bool {
+    const CODES: [&str; 5] = ["UNAVAILABLE", "SERVERBUG", "CORRUPTION", "LIMIT", "INUSE"];
+    reply.strip_prefix("A3 NO").is_some_and(|rest| {
+        let code = rest.strip_prefix(" [").unwrap_or_default();
+        !CODES.iter().any(|it| code.starts_with(it))
+    })
 }
 
 struct TaggedResponse {

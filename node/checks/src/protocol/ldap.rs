@@ -24,6 +24,7 @@ const ROOT_DSE: Step = Step::new("search of the root DSE", "resultCode 0");
 const START_TLS_OID: &[u8] = b"1.3.6.1.4.1.1466.20037";
 
 const SUCCESS: u32 = 0;
+const INVALID_CREDENTIALS: u32 = 49;
 /// Result codes of a working directory that refuses anonymous clients: strongerAuthRequired,
 /// confidentialityRequired, inappropriateAuthentication, insufficientAccessRights and
 /// unwillingToPerform. OpenLDAP returns unwillingToPerform if `require authc` is set.
@@ -64,7 +65,8 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
         let bind = request(4, BIND_REQUEST, &[&version, &name, &tlv(0x80, &[password])]);
         let outcome = exchange(connection, &BIND, &bind, (4, BIND_RESPONSE)).await?;
         if outcome.code != SUCCESS {
-            return Err(outcome.failed(&BIND));
+            let failure = outcome.failed(&BIND);
+            return Err(failure.login_refused_if(|_| outcome.code == INVALID_CREDENTIALS));
         }
     }
     let outcome = exchange(connection, &ROOT_DSE, &root_dse(), (2, SEARCH_DONE)).await?;

@@ -4,11 +4,15 @@ mod datagram;
 mod dns;
 mod exchange;
 mod ftp;
+mod grpc;
 mod http;
 mod imap;
 mod ldap;
+mod mysql;
 mod nntp;
 mod pop;
+mod postgresql;
+mod records;
 mod reply;
 mod search;
 mod smtp;
@@ -19,6 +23,7 @@ use std::time::Duration;
 
 pub(crate) use dns::checked_name;
 pub(crate) use http::checked_path;
+pub use records::RecordType;
 
 use crate::built_in::{BuiltInCheck, Target, Transport};
 use crate::connection::{CONNECT, CheckSession, QuitCommand};
@@ -40,6 +45,9 @@ const QUIT: QuitCommand = QuitCommand {
     last_line: Some(b""),
 };
 
+/// The user name that the checks of databases give if they have no login.
+const ANONYMOUS: &str = "atm-check";
+
 /// Connects to the target and runs the check, up to but not including the quit command.
 ///
 /// The stages with buffers are boxed, so that the checks of thousands of dead servers stay small.
@@ -48,10 +56,11 @@ pub(crate) async fn run_check<'p>(
     target: &'p Target,
     options: &'p Options,
     progress: &'p CurrentStep,
+    limit: Duration,
 ) -> Finished<'p> {
     progress.set(&TRANSPORT);
     if target.transport == Transport::Udp {
-        let outcome = Box::pin(over_udp(built_in, target, options, progress)).await;
+        let outcome = Box::pin(over_udp(built_in, target, options, progress, limit)).await;
         return Finished::alone(outcome.map_err(|failure| withhold(failure, options)));
     }
     if options.tls == Tls::StartTls && !built_in.has_starttls() {
@@ -69,10 +78,27 @@ pub(crate) async fn run_check<'p>(
         Ok(connection) => connection,
         Err(failure) => return Finished::alone(Err(failure)),
     };
-    let outcome = Box::pin(run_check_over(built_in, &mut connection)).await;
-    let outcome = outcome.map_err(|failure| withhold(failure, options));
+    if options.tls == Tls::Implicit {
+        let protocol = (built_in == BuiltInCheck::Grpc).then_some(grpc::ALPN);
+        if let Err(failure) = connection.encrypt_for(protocol).await {
+            return Finished {
+                outcome: Err(failure),
+                closing: Some((connection, &CLOSE)),
+            };
+        }
+    }
+    let mut outcome = Box::pin(run_check_over(built_in, &mut connection)).await;
+    // Databases get a hash of the password, and their errors are worth reading.
+    if !matches!(built_in, BuiltInCheck::Postgresql | BuiltInCheck::Mysql) {
+        outcome = outcome.map_err(|failure| withhold(failure, options));
+    }
     let quit = match built_in {
-        BuiltInCheck::Http | BuiltInCheck::Connect | BuiltInCheck::Dns => &CLOSE,
+        BuiltInCheck::Http
+        | BuiltInCheck::Connect
+        | BuiltInCheck::Dns
+        | BuiltInCheck::Postgresql
+        | BuiltInCheck::Mysql
+        | BuiltInCheck::Grpc => &CLOSE,
         BuiltInCheck::Smtp | BuiltInCheck::Pop | BuiltInCheck::Ftp | BuiltInCheck::Nntp => &QUIT,
         BuiltInCheck::Imap => &imap::QUIT_COMMAND,
         BuiltInCheck::Ldap => &ldap::QUIT_COMMAND,
@@ -132,6 +158,9 @@ async fn run_check_over(
         BuiltInCheck::Nntp => nntp::run_check(connection).await,
         BuiltInCheck::Dns => dns::over_tcp(connection).await,
         BuiltInCheck::Ldap => ldap::run_check(connection).await,
+        BuiltInCheck::Postgresql => Box::pin(postgresql::run_check(connection)).await,
+        BuiltInCheck::Mysql => Box::pin(mysql::run_check(connection)).await,
+        BuiltInCheck::Grpc => Box::pin(grpc::run_check(connection)).await,
     }
 }
 
@@ -140,25 +169,20 @@ async fn over_udp(
     target: &Target,
     options: &Options,
     progress: &CurrentStep,
+    limit: Duration,
 ) -> Result<(), CheckFailure> {
-    const NO_TLS: &str = "there is no TLS over UDP here: use tcp";
-    let why = match built_in {
-        BuiltInCheck::Dns if options.tls == Tls::None => {
-            return dns::over_udp(target, options, progress).await;
-        }
-        BuiltInCheck::Connect if options.send.is_some() && options.tls == Tls::None => {
-            return exchange::over_udp(target, options, progress).await;
-        }
-        BuiltInCheck::Dns => NO_TLS,
-        BuiltInCheck::Connect if options.send.is_some() => NO_TLS,
-        BuiltInCheck::Http
-        | BuiltInCheck::Connect
-        | BuiltInCheck::Smtp
-        | BuiltInCheck::Pop
-        | BuiltInCheck::Imap
-        | BuiltInCheck::Ftp
-        | BuiltInCheck::Nntp
-        | BuiltInCheck::Ldap => "this check supports only TCP, but the service uses UDP",
+    let why = if built_in.is_tcp_only() {
+        "this check supports only TCP, but the service uses UDP"
+    } else if options.tls != Tls::None {
+        "there is no TLS over UDP here: use tcp"
+    } else if built_in == BuiltInCheck::Dns {
+        return dns::over_udp(target, options, progress).await;
+    } else if options.send.is_some() {
+        return exchange::over_udp(target, options, progress).await;
+    } else if exchange::is_empty(options) {
+        return exchange::one_way(target, options, progress, limit).await;
+    } else {
+        "a server over UDP sends no greeting: add send="
     };
     Err(TRANSPORT.failed(Cause::Local(why.to_owned())))
 }

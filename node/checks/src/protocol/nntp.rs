@@ -27,10 +27,13 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
     if let Some(login) = &options.login {
         let [name, password] = login.name_and_password();
         let user = format!("AUTHINFO USER {name}\r\n");
-        let code = exchange(connection, &USER, user.as_bytes(), FORM, &[281, 381]).await?;
-        if code == 381 {
+        // 481 is "authentication failed" (RFC 4643 §2.3.1).
+        let refused = |it: CheckFailure| it.login_refused_if(|text| text.starts_with("481"));
+        let code = exchange(connection, &USER, user.as_bytes(), FORM, &[281, 381]).await;
+        if code.map_err(refused)? == 381 {
             let pass = format!("AUTHINFO PASS {password}\r\n");
-            exchange(connection, &PASS, pass.as_bytes(), FORM, &[281]).await?;
+            let code = exchange(connection, &PASS, pass.as_bytes(), FORM, &[281]).await;
+            code.map_err(refused)?;
         }
     }
     let (command, codes) = (b"CAPABILITIES\r\n", [101, UNKNOWN_COMMAND]);

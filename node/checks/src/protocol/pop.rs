@@ -26,7 +26,8 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
             (&PASS, format!("PASS {password}\r\n")),
         ] {
             connection.send(step, command.as_bytes()).await?;
-            expect_ok(connection, step).await?;
+            let reply = expect_ok(connection, step).await;
+            reply.map_err(|failure| failure.login_refused_if(is_refusal))?;
         }
     }
     connection.send(&CAPA, b"CAPA\r\n").await?;
@@ -49,6 +50,12 @@ async fn expect_ok(connection: &mut CheckSession<'_>, step: &Step) -> Result<(),
         b"+OK" => Ok(()),
         _ => Err(step.answered(&line)),
     }
+}
+
+/// `SYS` blames the server (RFC 3206 §4). Dovecot also sends `IN-USE` if its user database is down.
+fn is_refusal(reply: &str) -> bool {
+    let blames_server = ["[SYS/", "[IN-USE", "TEMPORAR"].map(|it| reply.contains(it));
+    reply.starts_with("-ERR") && !blames_server.contains(&true)
 }
 
 /// Returns the first word of a response.

@@ -7,12 +7,14 @@ use proptest::prelude::*;
 use tokio::io::AsyncWriteExt as _;
 
 use super::*;
-use BuiltInCheck::{Dns, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
+use BuiltInCheck::{Dns, Ftp, Grpc, Http, Imap, Ldap, Mysql, Nntp, Pop, Postgresql, Smtp};
 
-const CHECKS: [BuiltInCheck; 8] = [Http, Smtp, Pop, Imap, Ftp, Nntp, Dns, Ldap];
+const CHECKS: [BuiltInCheck; 11] = [
+    Http, Smtp, Pop, Imap, Ftp, Nntp, Dns, Ldap, Postgresql, Mysql, Grpc,
+];
 
 /// Fragments of real responses, so that random input sometimes gets past the greeting.
-const FRAGMENTS: [&[u8]; 26] = [
+const FRAGMENTS: [&[u8]; 37] = [
     b"\r\n",
     b"\n",
     b"220 x\r\n",
@@ -41,6 +43,17 @@ const FRAGMENTS: [&[u8]; 26] = [
     &[0x30, 0x05, 0x02, 0x01, 0x02, 0x64, 0x00],
     &[0x00, 0x1b],
     &[0xff, 0xff],
+    b"R\0\0\0\x08\0\0\0\0",
+    b"R\0\0\0\x09\0\0\0\x0a\0",
+    b"Z\0\0\0\x05I",
+    b"D\0\0\0\x0c\0\x01\0\0\0\x02on",
+    b"E\0\0\0\x07C\n\0",
+    b"\x2e\0\0\0\x0a\0aaaaaaaaaaaa\0\0\x02aaaaa\x15aaaaaaaaaaaaaaaaaaaaaa\0",
+    b"\x01\0\0\x02\0",
+    b"\x03\0\0\x02\xfe\n\0",
+    b"\x02\0\0\x02\x01\x04",
+    b"\0\0\0\x04\0\0\0\0\0",
+    b"\0\0\x01\x01\x04\0\0\0\x01\x88",
 ];
 
 fn server_bytes() -> impl Strategy<Value = Vec<u8>> {
@@ -67,7 +80,13 @@ fn run_against(built_in: BuiltInCheck, bytes: &[u8], piece: usize) -> Result<(),
         let (ours, mut theirs) = tokio::io::duplex(16 * 1024);
         let progress = CurrentStep::default();
         let transaction = async {
-            let settings = (&target, &Options::default());
+            // Without a login, the MySQL check would open a second connection.
+            let login = crate::Login::parse("check:secret");
+            let options = Options {
+                login: login.filter(|_| matches!(built_in, Mysql | Postgresql)),
+                ..Options::default()
+            };
+            let settings = (&target, &options);
             let mut connection =
                 CheckSession::over(Box::new(ours), target.address, settings, &progress);
             let outcome = run_check_over(built_in, &mut connection).await;

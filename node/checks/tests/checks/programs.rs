@@ -75,7 +75,11 @@ fn healthy_is_0_and_silence() {
         0x30, 0x0c, 0x02, 0x01, 0x02, 0x65, 0x07, 0x0a, 0x01, 0x00, 0x04, 0x00, 0x04, 0x00,
     ];
     let cases: [(&str, &[u8], Answers); 7] = [
-        ("smtpAgent", b"220\r\n", &[b"250\r\n", b"221\r\n"]),
+        (
+            "smtpAgent",
+            b"220\r\n",
+            &[b"250\r\n", b"250\r\n", b"221\r\n"],
+        ),
         ("popAgent", b"+OK\r\n", &[b"+OK\r\n.\r\n", b"+OK\r\n"]),
         (
             "imapAgent",
@@ -105,10 +109,12 @@ fn healthy_is_0_and_silence() {
 
 #[test]
 fn under_its_own_name_the_first_argument_names_the_check() {
-    let port = serve(b"220\r\n", &[b"250\r\n", b"221\r\n"]).to_string();
+    let port = serve(b"220\r\n", &[b"250\r\n", b"250\r\n", b"221\r\n"]).to_string();
     for (name, code, printed) in [
         ("smtpAgent", 0, ""),
+        ("smtp", 0, ""),
         ("popAgent", 1, "expected +OK"),
+        ("pop3", 1, "pop3: 127.0.0.1 tcp:"),
         ("gopherAgent", 2, "Agents: smtpAgent popAgent"),
     ] {
         let output = run("atm-agent", &[name, "127.0.0.1", &port, "1"], code);
@@ -304,6 +310,8 @@ fn a_certificate_has_to_lead_to_a_root_and_bear_the_name() {
     let (_, foreign) = serve_https(elsewhere.path());
     let invalid = Some("TLS handshake: expected a TLS session: invalid peer certificate");
     let verify_www = &["--verify", "--server-name", "www.example"][..];
+    let file = root.to_str().unwrap();
+    let own_root = &["--ca-file", file, "--server-name", "www.example"][..];
     for (roots, options, refused) in [
         (&root, verify_www, None),
         (&root, &["--server-name", "other.example"], None),
@@ -314,6 +322,7 @@ fn a_certificate_has_to_lead_to_a_root_and_bear_the_name() {
         ),
         (&root, &["--verify"], invalid),
         (&foreign, verify_www, invalid),
+        (&foreign, own_root, None),
         (
             &empty,
             verify_www,

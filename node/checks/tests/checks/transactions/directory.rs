@@ -135,7 +135,7 @@ async fn over_udp(
     let server = UdpSocket::bind(address).await.unwrap();
     let target = target(server.local_addr().unwrap(), Transport::Udp);
     let options = Options {
-        query: "a.example".to_owned(),
+        query: Some("a.example".to_owned()),
         ..Options::default()
     };
     let answering = async {

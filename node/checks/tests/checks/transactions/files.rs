@@ -9,7 +9,7 @@ use tokio::net::TcpSocket;
 use super::server::{
     Act, SILENCE, Scripted, check_error, failing, healthy, play_all, target, transcript,
 };
-use BuiltInCheck::{Connect, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
+use BuiltInCheck::{Connect, Ftp, Grpc, Http, Imap, Ldap, Mysql, Nntp, Pop, Postgresql, Smtp};
 
 #[tokio::test]
 async fn ftp() {
@@ -140,17 +140,23 @@ async fn nobody_there() {
 
 #[tokio::test]
 async fn ipv6() {
-    let acts = transcript("S: 220 | C: EHLO [IPv6:::1] | S: 250 | C: QUIT | S: 221");
+    let acts =
+        transcript("S: 220 | C: EHLO [IPv6:::1] | S: 250 | C: MAIL | S: 250 | C: QUIT | S: 221");
     let server = Scripted::start_at(IpAddr::V6(Ipv6Addr::LOCALHOST), acts).await;
     check_within(Smtp, &server.target, &Options::default(), Duration::MAX)
         .await
         .unwrap();
-    assert_eq!(server.received().await, ["EHLO [IPv6:::1]", "QUIT"]);
+    assert_eq!(
+        server.received().await,
+        ["EHLO [IPv6:::1]", "MAIL FROM:<>", "QUIT"]
+    );
 }
 
 #[tokio::test]
 async fn protocols_of_tcp_say_so() {
-    for built_in in [Http, Connect, Smtp, Pop, Imap, Ftp, Nntp, Ldap] {
+    for built_in in [
+        Http, Smtp, Pop, Imap, Ftp, Nntp, Ldap, Postgresql, Mysql, Grpc,
+    ] {
         let target = target((Ipv6Addr::LOCALHOST, 9), Transport::Udp);
         let failure = check_error(built_in, &target, &Options::default()).await;
         assert_eq!(

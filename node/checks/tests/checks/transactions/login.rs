@@ -4,14 +4,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use checks::{BuiltInCheck, Login, Options, check_within};
+use checks::{BuiltInCheck, Cause, Login, Options, check_within};
 
+use super::directory::{message, result};
 use super::server::{Act, Scripted, recv, send, transcript};
 use BuiltInCheck::{Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
 
 const TIME_LIMIT: Duration = Duration::from_secs(20);
 
-fn login() -> Login {
+pub(super) fn login() -> Login {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("login");
     fs::write(&path, "check:secret\n").unwrap();
@@ -32,14 +33,15 @@ async fn checks_log_in_with_the_words_of_their_protocol() {
         let login = transcript("S: 220 | C: USER check | S: 331 | C: PASS secret");
         [login, transcript(rest)].concat()
     };
-    let smtp = |response: &str| {
+    let smtp = |response: &str, next| {
         vec![
             send("220\r\n"),
             recv("EHLO"),
             send("250\r\n"),
             recv("AUTH PLAIN AGNoZWNrAHNlY3JldA=="),
             send(response),
-            recv("QUIT"),
+            recv(next),
+            Act::Close,
         ]
     };
     let get = |response: &str| -> Vec<Act> {
@@ -55,10 +57,10 @@ async fn checks_log_in_with_the_words_of_their_protocol() {
         lines.into_iter().chain(rest).collect()
     };
     for (built_in, acts, expected) in [
-        (Smtp, smtp("235 2.7.0 welcome\r\n"), ""),
+        (Smtp, smtp("235 2.7.0 welcome\r\n", "MAIL"), ""),
         (
             Smtp,
-            smtp("500 'AUTH PLAIN AGNoZWNrAHNlY3' not understood\r\n"),
+            smtp("500 'AUTH PLAIN AGNoZWNrAHNlY3' not understood\r\n", "QUIT"),
             "AUTH: expected 235: the answer was 500 (withheld)",
         ),
         (
@@ -127,4 +129,64 @@ async fn checks_log_in_with_the_words_of_their_protocol() {
         let expected = expected.replace("withheld", why);
         assert_eq!(found.unwrap_or_default(), expected, "{built_in:?}");
     }
+}
+
+#[tokio::test]
+async fn a_wrong_password_is_told_from_a_failure_of_the_server() {
+    let smtp = "S: 220 | C: EHLO | S: 250 | C: AUTH";
+    let pop = "S: +OK | C: USER | S: +OK | C: PASS";
+    let imap = "S: * OK | C: a2 | S: * CAPABILITY X\r\na2 OK | C: a3 LOGIN";
+    let ftp = "S: 220 | C: USER | S: 331 | C: PASS";
+    let nntp = "S: 200 | C: AUTHINFO | S: 381 | C: AUTHINFO";
+    let ldap = |code| {
+        vec![
+            Act::RecvBytes(25),
+            send(message(4, 0x61, &result(code, ""))),
+        ]
+    };
+    let text = |before, reply| [transcript(before), transcript(reply)].concat();
+    for (built_in, acts, expected) in [
+        (Smtp, text(smtp, "S: 535 5.7.8 no"), true),
+        (Smtp, text(smtp, "S: 454 4.7.0 Temporary failure"), false),
+        (Pop, text(pop, "S: -ERR [AUTH] no"), true),
+        (Pop, text(pop, "S: -ERR no"), true),
+        (Pop, text(pop, "S: -ERR [SYS/TEMP] later"), false),
+        (Pop, transcript("S: -ERR busy"), false),
+        (Imap, text(imap, "S: a3 NO [AUTHENTICATIONFAILED] no"), true),
+        (Imap, text(imap, "S: a3 no"), true),
+        (Imap, text(imap, "S: a3 NO [UNAVAILABLE] later"), false),
+        (Imap, text(imap, "S: * BYE"), false),
+        (Ftp, text(ftp, "S: 530 Login incorrect."), true),
+        (
+            Ftp,
+            text(ftp, "S: 530 Sorry, the maximum number of clients"),
+            false,
+        ),
+        (Ftp, text(ftp, "S: 421 later"), false),
+        (Nntp, text(nntp, "S: 481 no"), true),
+        (Nntp, text(nntp, "S: 403 internal fault"), false),
+        (Http, text("C: GET", "S: HTTP/1.1 401 Who?\r\n"), true),
+        (Http, text("C: GET", "S: HTTP/1.1 503 Later\r\n"), false),
+        (Ldap, ldap(49), true),
+        (Ldap, ldap(52), false),
+    ] {
+        let options = Options {
+            login: Some(login()),
+            ..Options::default()
+        };
+        assert_eq!(
+            is_refused(built_in, acts.clone(), &options).await,
+            expected,
+            "{acts:?}"
+        );
+    }
+    let anonymous = text("C: GET", "S: HTTP/1.1 401 Who?\r\n");
+    assert!(!is_refused(Http, anonymous, &Options::default()).await);
+}
+
+/// Runs a check that must fail, and returns true if its login was refused.
+pub(super) async fn is_refused(built_in: BuiltInCheck, acts: Vec<Act>, options: &Options) -> bool {
+    let scripted = Scripted::start(acts).await;
+    let checked = check_within(built_in, &scripted.target, options, TIME_LIMIT).await;
+    matches!(checked.unwrap_err().cause, Cause::LoginRefused(_))
 }

@@ -16,21 +16,22 @@ async fn smtp() {
         healthy(
             "answers over several lines",
             "S: 220-mx.example ESMTP\r\n220 ready | C: EHLO [127.0.0.1] | \
-             S: 250-mx.example\r\n250-PIPELINING\r\n250 8BITMIME | C: QUIT | S: 221 bye",
+             S: 250-mx.example\r\n250-PIPELINING\r\n250 8BITMIME | \
+             C: MAIL FROM:<> | S: 250 | C: QUIT | S: 221 bye",
         ),
         healthy(
             "an answer that comes in pieces, with bare line feeds",
             "S: 22... | S: 0 ready\n... | C: EHLO | S: 250-a... | S: \n25... | S: 0\n... | \
-             C: QUIT | S: 221\n...",
+             C: MAIL | S: 250 | C: QUIT | S: 221\n...",
         ),
         healthy(
             "a server that knows no EHLO",
             "S: 220 | C: EHLO | S: 500 unknown command | C: HELO [127.0.0.1] | S: 250 | \
-             C: QUIT | S: 221",
+             C: MAIL | S: 250 | C: QUIT | S: 221",
         ),
         healthy(
             "no answer to the goodbye decides nothing",
-            "S: 220 | C: EHLO | S: 250 | C: QUIT | close",
+            "S: 220 | C: EHLO | S: 250 | C: MAIL | S: 250 | C: QUIT | close",
         ),
         failing(
             "too busy",
@@ -224,11 +225,57 @@ async fn starttls_without_tls_behind_it() {
 /// The result is final once the quit command is sent, however short the time limit is.
 #[tokio::test]
 async fn silence_after_the_goodbye_decides_nothing() {
-    let acts = transcript("S: 220 | C: EHLO | S: 250");
+    let acts = transcript("S: 220 | C: EHLO | S: 250 | C: MAIL | S: 250");
     let server = Scripted::start(acts).await;
     let limit = Duration::from_secs(1);
     check_within(Smtp, &server.target, &Options::default(), limit)
         .await
         .unwrap();
-    assert_eq!(server.received().await, ["EHLO [127.0.0.1]", "QUIT"]);
+    let expected = ["EHLO [127.0.0.1]", "MAIL FROM:<>", "QUIT"];
+    assert_eq!(server.received().await, expected);
+}
+
+#[tokio::test]
+async fn only_a_lack_of_space_fails_a_mail() {
+    let replying = |reply| {
+        [
+            transcript("S: 220 | C: EHLO | S: 250 | C: MAIL FROM:<>"),
+            transcript(reply),
+        ]
+        .concat()
+    };
+    let cases = [
+        failing(
+            "postfix",
+            replying("S: 452 4.3.1 Insufficient system storage"),
+            r#"MAIL: expected room for a message: the answer was "452 4.3.1 Insufficient"#,
+        ),
+        failing("exim", replying("S: 452 Space shortage"), "452"),
+        failing(
+            "another code",
+            replying("S: 421-4.3.1 full\r\n421 4.3.1 bye"),
+            "421",
+        ),
+        healthy(
+            "TLS first",
+            replying("S: 530 5.7.0 STARTTLS first | C: QUIT | close"),
+        ),
+        healthy(
+            "no null sender",
+            replying("S: 550 5.7.1 no | C: QUIT | close"),
+        ),
+        healthy(
+            "a rate limit",
+            replying("S: 452 4.7.0 slow down | C: QUIT | close"),
+        ),
+        healthy("it hangs up", replying("close")).last("MAIL FROM:<>"),
+    ];
+    play_all(Smtp, "QUIT", cases).await;
+
+    let tarpit = Scripted::start(transcript("S: 220 | C: EHLO | S: 250 | C: MAIL")).await;
+    let (options, limit) = (Options::default(), Duration::from_secs(1));
+    check_within(Smtp, &tarpit.target, &options, limit)
+        .await
+        .unwrap();
+    assert_eq!(tarpit.received().await.last().unwrap(), "QUIT");
 }

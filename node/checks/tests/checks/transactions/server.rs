@@ -22,6 +22,8 @@ pub(crate) enum Act {
     Recv(&'static str),
     /// Reads this many bytes.
     RecvBytes(usize),
+    /// Reads exactly these bytes.
+    RecvExactly(Vec<u8>),
     /// Upgrades the connection to TLS.
     Tls,
     /// Sends these bytes repeatedly until the client disconnects.
@@ -105,6 +107,24 @@ impl Scripted {
         Self { target, received }
     }
 
+    /// Runs one script for each client, in the order in which they connect.
+    pub(crate) async fn start_many(scripts: Vec<Vec<Act>>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let target = target(listener.local_addr().unwrap(), Transport::Tcp);
+        let received = tokio::spawn(async move {
+            let (mut plays, mut received) = (Vec::new(), Vec::new());
+            for acts in scripts {
+                let (stream, _) = listener.accept().await.unwrap();
+                plays.push(tokio::spawn(play(Box::new(stream), acts)));
+            }
+            for play in plays {
+                received.extend(play.await.unwrap());
+            }
+            received
+        });
+        Self { target, received }
+    }
+
     /// Waits up to ten seconds for the client to close, and returns the lines received.
     pub(crate) async fn received(self) -> Vec<String> {
         tokio::time::timeout(Duration::from_secs(10), self.received)
@@ -136,6 +156,12 @@ async fn play(mut stream: Box<dyn Stream>, acts: Vec<Act>) -> Vec<String> {
             Act::RecvBytes(count) => {
                 let mut bytes = vec![0; count];
                 stream.read_exact(&mut bytes).await.unwrap();
+            }
+            Act::RecvExactly(expected) => {
+                let mut bytes = vec![0; expected.len()];
+                stream.read_exact(&mut bytes).await.unwrap();
+                let shown = |bytes: &[u8]| bytes.escape_ascii().to_string();
+                assert_eq!(shown(&bytes), shown(&expected));
             }
             Act::Tls => match acceptor().accept(stream).await {
                 Ok(session) => stream = Box::new(session),
@@ -176,14 +202,20 @@ fn text(line: &[u8]) -> String {
 /// Returns a TLS acceptor with a self-signed certificate for `mail.example`.
 fn acceptor() -> TlsAcceptor {
     let made = rcgen::generate_simple_self_signed(["mail.example".to_owned()]).unwrap();
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()));
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    TlsAcceptor::from(Arc::new(server_config(&made.cert, &made.signing_key)))
+}
+
+pub(crate) fn server_config(
+    certificate: &rcgen::Certificate,
+    key: &rcgen::KeyPair,
+) -> ServerConfig {
+    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
+    ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![made.cert.der().clone()], key)
-        .unwrap();
-    TlsAcceptor::from(Arc::new(config))
+        .with_single_cert(vec![certificate.der().clone()], key)
+        .unwrap()
 }
 
 /// A server script and the expected result of checking that server.

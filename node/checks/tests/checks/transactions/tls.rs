@@ -4,11 +4,11 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use checks::{BuiltInCheck, Options, Tls, Transport, check_within};
+use checks::{BuiltInCheck, Options, Roots, Tls, Transport, check_within};
 
 use super::directory::{message, result};
 use super::server::{Act, Scripted, check_error, recv, send, target, transcript, with_tls};
-use BuiltInCheck::{Connect, Dns, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
+use BuiltInCheck::{Connect, Dns, Ftp, Grpc, Http, Imap, Ldap, Mysql, Nntp, Pop, Postgresql, Smtp};
 
 /// Returns a server's script in four parts, so that a test can start TLS implicitly or with
 /// STARTTLS.
@@ -17,7 +17,7 @@ fn parts(built_in: BuiltInCheck) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
         Smtp => (
             transcript("S: 220"),
             transcript("C: EHLO | S: 250 | C: STARTTLS | S: 220 go"),
-            transcript("C: EHLO | S: 250"),
+            transcript("C: EHLO | S: 250 | C: MAIL | S: 250"),
             transcript("C: QUIT | S: 221"),
         ),
         Pop => (
@@ -60,7 +60,7 @@ fn parts(built_in: BuiltInCheck) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
             .concat(),
             vec![],
         ),
-        Connect | Dns => (vec![], vec![], vec![], vec![]),
+        Connect | Dns | Postgresql | Mysql | Grpc => (vec![], vec![], vec![], vec![]),
     }
 }
 
@@ -102,7 +102,7 @@ async fn by_the_protocols_own_request() {
         let received = check(built_in, acts, &options).await;
         assert!(received.is_ok(), "{built_in:?}: {received:?}");
     }
-    for built_in in [Http, Connect, Dns] {
+    for built_in in [Http, Connect, Dns, Grpc] {
         let server = Scripted::start(Vec::new()).await;
         let failure = check_error(built_in, &server.target, &options).await;
         assert!(failure.contains("no request that starts TLS"), "{failure}");
@@ -120,7 +120,7 @@ async fn a_certificate_is_checked_only_if_it_is_asked_for() {
     ] {
         let options = Options {
             tls: Tls::Implicit,
-            verify,
+            verify: verify.then_some(Roots::System),
             server_name: server_name.map(str::to_owned),
             ..Options::default()
         };
