@@ -33,15 +33,23 @@ pub(crate) fn read_bytes(file: &Path) -> Result<Vec<u8>, Error> {
     })
 }
 
-/// Fails if `code`, a line without its comment, has a damaged or pasted character. Outside of
-/// quotes, the parsers take any kind of space for a plain one.
-pub(crate) fn check_characters(place: &str, code: &str) -> Result<(), Error> {
-    if code.contains('\0') {
-        let why = "found U+0000; if the file is UTF-16 without a byte order mark, save it as UTF-8";
+/// Fails if `code`, which is `line` without its comment, has a damaged or pasted character. Outside
+/// of quotes, the parsers take any kind of space for a plain one.
+pub(crate) fn check_characters(place: &str, line: &str, code: &str) -> Result<(), Error> {
+    // If these end the lines, the first comment hides the rest of the file.
+    if line.trim().contains('\r') {
+        let why = "found a carriage return (U+000D); end each line with a line feed";
         return Err(Error::at(place, why));
     }
-    if code.trim_end().contains('\r') {
-        let why = "found a carriage return (U+000D); end each line with a line feed";
+    if let Some(control) = code
+        .chars()
+        .find(|it| it.is_control() && !it.is_whitespace())
+    {
+        let remedy = match control {
+            '\0' => "if the file is UTF-16 without a byte order mark, save it as UTF-8",
+            _ => "remove it, with any colour codes of a terminal",
+        };
+        let why = format!("found U+{:04X}; {remedy}", u32::from(control));
         return Err(Error::at(place, why));
     }
     match conf::lookalikes(code).find(|it| it.is_quoted || !it.character.is_whitespace()) {

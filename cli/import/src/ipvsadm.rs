@@ -66,7 +66,7 @@ pub(crate) fn parse(file: &Path, text: &str) -> Result<Statement, Error> {
     for (index, line) in text.lines().enumerate() {
         let place = format!("{}:{}", file.display(), index + 1);
         let code = line.split('#').next().unwrap_or_default();
-        input::check_characters(&place, code)?;
+        input::check_characters(&place, line, code)?;
         let mut words = code.split_whitespace().peekable();
         words.next_if_eq(&"sudo");
         words.next_if(|word| commands::file_name(word) == "ipvsadm");

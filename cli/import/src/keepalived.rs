@@ -78,9 +78,9 @@ impl KeepalivedParser {
         for (index, line) in text.lines().enumerate() {
             let place = format!("{}:{}", file.display(), index + 1);
             let fail = |why: &str| Error::at(&place, why);
-            let line = strip_comment(line);
-            input::check_characters(&place, line)?;
-            let Some(line) = self.apply_conditions(line.trim()) else {
+            let code = strip_comment(line);
+            input::check_characters(&place, line, code)?;
+            let Some(line) = self.apply_conditions(code.trim()) else {
                 continue;
             };
             if line.starts_with('~') || line.ends_with('\\') {

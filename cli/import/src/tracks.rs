@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use crate::commands;
 use crate::programs::{Programs, is_unprivileged, request_script};
 use crate::routers::{self, Line, PRIORITY_OWNER, Router, preempts, priority};
+use crate::service::find_protocol;
 use crate::statement::{Statement, format_millis, inherit, millis, number, parse_name};
 use crate::timing::{DAY_MS, find_retries};
 
@@ -462,8 +463,13 @@ pub(crate) fn find_own_server<'a>(
             .any(|one| one.words == service.words && one.peek("real_server") == Some(real.word(1)))
     };
     let is_shared = || routers.len() > 1 && routers.iter().all(lists_it);
-    let gives_up = real.peek("notify_down").is_some();
+    let gives_up = gives_up_with_port(service, real);
     (router.address.map_or(gives_up, |own| own == address) && !is_shared()).then_some(real)
+}
+
+/// Returns true if a script may give up the address when a TCP port fails. `Track port` has no UDP.
+fn gives_up_with_port(service: &Statement, real: &Statement) -> bool {
+    real.peek("notify_down").is_some() && find_protocol(service) == Some("tcp")
 }
 
 /// Replaces a service matched by [`find_own_server`] with a check of the local port.
@@ -473,7 +479,7 @@ pub(crate) fn translate_own_server<'a>(
 ) -> Option<Line<'a>> {
     let change = "Changed: the only server is the router itself, so each ATM now serves the port \
                   itself while it has the address.";
-    let port = number(1, 65535)(real.word(2)).filter(|_| real.peek("notify_down").is_some());
+    let port = number(1, 65535)(real.word(2)).filter(|_| gives_up_with_port(service, real));
     let Some(port) = port else {
         service.todo(change);
         return None;

@@ -47,9 +47,8 @@ pub(super) fn read<'a>(file: &Path, text: &'a str) -> Result<(Lines<'a>, Vec<Lin
         let text = strip_comment(line);
         let old_switch = (text == "supervised").then_some((text, "yes"));
         let pair = text.split_once('=').or(old_switch);
-        if pair.is_none_or(|(key, _)| !matches!(key.trim(), "comment" | "servicename")) {
-            input::check_characters(&place, text)?;
-        }
+        let is_label = pair.is_some_and(|(key, _)| matches!(key.trim(), "comment" | "servicename"));
+        input::check_characters(&place, line, if is_label { "" } else { text })?;
         let (key, value) = match pair {
             Some((key, value)) => (key.trim(), value.trim()),
             None if text.is_empty() => continue,

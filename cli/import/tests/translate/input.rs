@@ -65,6 +65,8 @@ fn a_damaged_or_pasted_character_is_named_with_its_line() {
             ((before, after), "a\u{200b}b".as_bytes(), "U+200B"),
             ((before, after), b"a\0b\0", "UTF-16"),
             ((before, after), b"a\rb", "carriage return"),
+            (bare, b"# a\rb", "carriage return"),
+            (bare, b"\x1b[0m", "colour codes"),
             (bare, "\"a\u{a0}b\"".as_bytes(), "no-break space"),
             (bare, "“ok”".as_bytes(), "quotation mark “"),
             (bare, "–w".as_bytes(), "typographic dash"),

@@ -164,6 +164,15 @@ fn a_database_that_lists_only_itself_is_served_by_either_host() {
 }
 
 #[test]
+fn a_udp_server_with_a_script_is_not_taken_for_the_router() {
+    let real = "real_server 10.2.0.11 53 { notify_down /opt/tell\nDNS_CHECK {} }";
+    let dns = format!("virtual_server 10.2.0.80 53 {{ protocol UDP\nlb_kind TUN\n{real} }}");
+    let result = keepalived("udp", &[&(instance("a", &[VIP]) + &dns)]);
+    let config = expect(&result, 2, &["udp:53 dns", "10.2.0.11 tunnel"]);
+    assert!(config.atm_pool.tracks.is_empty());
+}
+
+#[test]
 fn other_ports_stay_with_the_active_host() {
     let dns = service(
         "10.2.0.80 53",
