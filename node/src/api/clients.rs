@@ -157,7 +157,8 @@ fn sticky_clients(state: &State, clients: Prefix, service: &str) -> Result<Vec<S
     let known = state.sticky().iter().map(|(key, _server)| key);
     let meant = known.filter(|key| {
         let part = state.sticky_rules().key(key.service, clients.address());
-        named(&key.service) && (clients.contains(key.client) || part == Some(*key))
+        let mut group = state.sticky_rules().group(key.service).iter();
+        group.any(named) && (clients.contains(key.client) || part == Some(*key))
     });
     Ok(meant.collect())
 }

@@ -203,7 +203,8 @@ pub(super) fn list_sticky_clients(
             port: 0,
             vip_port: 0,
         };
-        (is_wanted && wanted.offer(&state, key.service, server)).then(|| {
+        let mut group = state.sticky_rules().group(key.service).iter();
+        (is_wanted && group.any(|it| wanted.offer(&state, *it, server))).then(|| {
             (
                 place,
                 v1::StickyClient {

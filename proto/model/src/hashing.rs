@@ -13,7 +13,7 @@ use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler, Service};
 use crate::config::catalog::Catalog;
 use crate::config::entries::{ServerEntry, ServiceEntry};
 use crate::connections::ConnectionTable;
-use crate::connections::sticky::ClientMask;
+use crate::connections::sticky::{ClientMask, StickyRule};
 use crate::ha::node_leases::LeaseTable;
 use crate::ha::ownership::AddressRole;
 use crate::health::{Availability, Rotation};
@@ -58,20 +58,22 @@ impl HashRule {
     }
 
     /// Returns `None` if the service records all of its connections, or does not wait for any.
-    fn for_service(service: &Service, level: Level) -> Option<Self> {
+    fn for_service(service: &Service, sticky: Option<&StickyRule>, level: Level) -> Option<Self> {
         if service.replication != Replication::Quorum
             || service.per_packet
             || service.is_single_writer()
         {
             return None;
         }
-        let rule = match service.scheduler {
+        let rule = match (sticky, service.scheduler) {
             // After its client has moved, a new flow could not be told from an unrecorded old one.
-            _ if service.sticky && service.protocol == Protocol::Udp => return None,
-            _ if service.sticky => Self::Client(ClientMask::for_service(service)),
-            Scheduler::Sh => Self::Address,
-            Scheduler::Auto | Scheduler::Maglev => return Some(Self::AddressAndPort),
-            Scheduler::Wrr | Scheduler::Wlc => return None,
+            (Some(_), _) if service.protocol == Protocol::Udp => return None,
+            // Only records then decide where a group's client goes (ADR-0064).
+            (Some(sticky), _) if sticky.is_shared() => return None,
+            (Some(sticky), _) => Self::Client(sticky.mask),
+            (None, Scheduler::Sh) => Self::Address,
+            (None, Scheduler::Auto | Scheduler::Maglev) => return Some(Self::AddressAndPort),
+            (None, Scheduler::Wrr | Scheduler::Wlc) => return None,
         };
         (level >= Level::SECOND).then_some(rule)
     }
@@ -397,8 +399,9 @@ impl HashingTable {
             let Some(group) = catalog.server_group(id) else {
                 continue;
             };
-            let settings = catalog.settings(id);
-            let Some(rule) = settings.and_then(|it| HashRule::for_service(it, level)) else {
+            let (settings, sticky) = (catalog.settings(id), catalog.sticky_rules.get(id));
+            let Some(rule) = settings.and_then(|it| HashRule::for_service(it, sticky, level))
+            else {
                 continue;
             };
             let shared = shared.entry(rule).or_default();

@@ -106,7 +106,7 @@ impl Sticky {
         }
         self.revision += 1;
         for (service, before) in self.rules.iter() {
-            if let Some(rule) = rules.get(service).filter(|rule| rule.mask == before.mask) {
+            if let Some(rule) = rules.get(service).filter(|rule| rule.continues(before)) {
                 for server in before.servers.difference(&rule.servers) {
                     self.ended.insert((service, Some(*server)), self.revision);
                 }
@@ -162,6 +162,12 @@ impl Sticky {
         self.rules.key(flow.service(), flow.client())
     }
 
+    /// See [`StickyRules::key_to_bind`].
+    pub(crate) fn key_to_bind(&self, flow: Flow, server: ServerId) -> Option<StickyKey> {
+        self.rules
+            .key_to_bind(flow.service(), flow.client(), server)
+    }
+
     pub(crate) fn server_of(&self, key: StickyKey) -> Option<ServerId> {
         self.clients
             .get(&key)
@@ -170,9 +176,9 @@ impl Sticky {
     }
 
     /// Returns whether the other ATMs would send this flow's client to `server` too. This holds
-    /// trivially if the service is not sticky.
+    /// trivially if the connection binds no client.
     pub(crate) fn is_recorded(&self, flow: Flow, server: ServerId) -> bool {
-        self.key(flow).is_none_or(|key| {
+        self.key_to_bind(flow, server).is_none_or(|key| {
             let client = self.clients.get(&key);
             client.is_some_and(|client| client.recorded == Some(server) && !client.leaving)
                 && self.server(flow) == Some(server)
@@ -230,7 +236,7 @@ impl Sticky {
         in_table: bool,
         now: Instant,
     ) {
-        let Some(key) = self.key(flow) else {
+        let Some(key) = self.key_to_bind(flow, server) else {
             return;
         };
         self.bind(key, server, recorded, in_table, now);

@@ -9,4 +9,5 @@ pub mod noted_addresses;
 pub(crate) mod numbering;
 pub(crate) mod offers;
 pub mod parts;
+mod sticky;
 pub(crate) mod version;

@@ -10,16 +10,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::SharedList;
 use crate::connections::sharded::{Fnv, ShardKey, Sharded};
 use crate::connections::{count_down, to_ipv6_bytes};
 use crate::ids::{ServerId, VirtualServiceId};
-use conf::{PERSIST_DEFAULT, Service};
-use conf::{Prefix, mask_address};
+use conf::{Prefix, Service, mask_address};
 
 /// A key in the sticky table. Clients of a service share a key if their addresses match under
 /// `mask=`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StickyKey {
+    /// The service, or the first of its [group](StickyRule::group).
     pub service: VirtualServiceId,
     /// The client's address, with the service's mask applied.
     pub client: IpAddr,
@@ -45,10 +46,14 @@ impl ShardKey for StickyKey {
 pub struct ClientMask(pub u8);
 
 impl ClientMask {
-    /// Returns the service's mask, which defaults to the whole address.
-    #[must_use]
-    pub fn for_service(service: &Service) -> Self {
-        Self(service.mask.unwrap_or(128))
+    /// Returns the service's mask at `vip`, which defaults to the whole address. Unless the masks
+    /// are `split`, a single length applies to both IP versions, as it did up to format level 2.
+    pub(crate) fn for_service(service: &Service, vip: IpAddr, is_split: bool) -> Self {
+        let length = match vip {
+            IpAddr::V4(_) => service.mask,
+            IpAddr::V6(_) => (service.mask6).or(service.mask.filter(|it| *it > 32 || !is_split)),
+        };
+        Self(length.unwrap_or(128))
     }
 
     /// Clears the host bits of `client`. An IPv4-mapped address is first converted to IPv4.
@@ -66,15 +71,26 @@ pub struct StickyRule {
     /// The servers that clients may stick to: all that offer the service, even if they are down or
     /// have weight 0.
     pub servers: Arc<BTreeSet<ServerId>>,
+    /// The virtual services that share these clients, including this one, in file order. The first
+    /// gives its ID to the keys of all (ADR-0064).
+    pub group: SharedList<VirtualServiceId>,
 }
 
 impl StickyRule {
-    pub(crate) fn new(service: &Service, servers: Arc<BTreeSet<ServerId>>) -> Self {
-        Self {
-            mask: ClientMask::for_service(service),
-            persist: service.persist.unwrap_or(PERSIST_DEFAULT),
-            servers,
-        }
+    /// Returns true if other services share this one's clients.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.group.len() > 1
+    }
+
+    /// Returns true if the entries that were made under `before` remain valid, as far as their
+    /// servers do. No service may have left the group: its connections would keep their clients'
+    /// entries from ever expiring.
+    #[must_use]
+    pub fn continues(&self, before: &Self) -> bool {
+        self.mask == before.mask
+            && self.group.first() == before.group.first()
+            && before.group.iter().all(|it| self.group.contains(it))
     }
 
     /// Returns the network of all clients that share a sticky entry with `client`.
@@ -88,34 +104,67 @@ impl StickyRule {
 /// The sticky settings of all virtual services in one configuration version. Cloning only
 /// increments a reference count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StickyRules(Arc<BTreeMap<VirtualServiceId, StickyRule>>);
+pub struct StickyRules {
+    by_service: Arc<BTreeMap<VirtualServiceId, StickyRule>>,
+    groups: usize,
+}
 
 impl StickyRules {
     pub(crate) fn new(rules: BTreeMap<VirtualServiceId, StickyRule>) -> Self {
-        Self(Arc::new(rules))
+        let firsts = rules.iter().filter(|(id, it)| it.group.first() == Some(id));
+        Self {
+            groups: firsts.count(),
+            by_service: Arc::new(rules),
+        }
     }
 
     /// Returns the rule for `service`, or `None` if it is not sticky.
     #[must_use]
     pub fn get(&self, service: VirtualServiceId) -> Option<&StickyRule> {
-        self.0.get(&service)
+        self.by_service.get(&service)
     }
 
     /// Iterates over the sticky services and their rules.
     pub fn iter(&self) -> impl Iterator<Item = (VirtualServiceId, &StickyRule)> {
-        self.0.iter().map(|(service, rule)| (*service, rule))
+        self.by_service
+            .iter()
+            .map(|(service, rule)| (*service, rule))
     }
 
-    /// Returns the number of sticky services.
-    pub(crate) fn services(&self) -> usize {
-        self.0.len()
+    /// Returns the number of sticky services, counting those of a group as one.
+    pub(crate) const fn services(&self) -> usize {
+        self.groups
     }
 
     /// Returns a client's key in the sticky table, or `None` if the service is not sticky.
     #[must_use]
     pub fn key(&self, service: VirtualServiceId, client: IpAddr) -> Option<StickyKey> {
-        let client = self.get(service)?.mask.apply(client);
-        Some(StickyKey { service, client })
+        let rule = self.get(service)?;
+        Some(StickyKey {
+            service: *rule.group.first()?,
+            client: rule.mask.apply(client),
+        })
+    }
+
+    /// Like [`key`](Self::key), but only if a connection to `server` changes that entry. One
+    /// service's sorry server must not cost a client the server that it has for the others.
+    #[must_use]
+    pub fn key_to_bind(
+        &self,
+        service: VirtualServiceId,
+        client: IpAddr,
+        server: ServerId,
+    ) -> Option<StickyKey> {
+        let rule = self.get(service)?;
+        let binds = !rule.is_shared() || rule.servers.contains(&server);
+        self.key(service, client).filter(|_| binds)
+    }
+
+    /// Returns the services that share the clients of `service`, including itself. The list is
+    /// empty if the service is not sticky.
+    #[must_use]
+    pub fn group(&self, service: VirtualServiceId) -> &[VirtualServiceId] {
+        self.get(service).map_or(&[], |rule| rule.group.as_slice())
     }
 
     /// Returns true if clients of `service` may stick to `server`.
@@ -126,11 +175,11 @@ impl StickyRules {
     }
 
     /// Returns true if sticky entries that were created under the previous rules (`before`) remain
-    /// valid: `service` is still sticky with the same mask, and `server` still offers it.
+    /// valid: the rule of `service` continues, and `server` still offers it.
     #[must_use]
     pub fn keeps(&self, before: &Self, service: VirtualServiceId, server: ServerId) -> bool {
-        let mask = |rules: &Self| rules.get(service).map(|rule| rule.mask);
-        self.allows(service, server) && mask(self) == mask(before)
+        let rules = self.get(service).zip(before.get(service));
+        self.allows(service, server) && rules.is_some_and(|(new, old)| new.continues(old))
     }
 }
 

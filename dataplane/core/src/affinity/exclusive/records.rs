@@ -3,6 +3,7 @@
 use conf::Replication;
 use dataplane_wire::ip::Ip;
 use model::Instant;
+use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionChange};
 use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
@@ -310,12 +311,17 @@ fn request_open<S: Sink>(
     permit: &mut TxPermit<'_, S>,
 ) -> bool {
     let (sticky, server) = (&cx.flows.connections.sticky, binding.server);
-    if let (Some(key), Ok(service)) = (sticky.key(flow), cx.service(flow))
+    if let (Some(key), Ok(service)) = (sticky.key_to_bind(flow, server), cx.service(flow))
         && service.hashing.agreed().has_client_servers()
     {
         if !service.hashing.clients.contains(key.client) {
+            // A service that has just joined a sticky group still has stored servers of its own.
+            let own = StickyKey {
+                service: service.id,
+                ..key
+            };
             let _repeated_if_full =
-                permit.change_client(ConnectionChange::ClientServer(key, Some(server)));
+                permit.change_client(ConnectionChange::ClientServer(own, Some(server)));
         }
         if !sticky.is_recorded(flow, server)
             && !permit.change_client(ConnectionChange::Stick(key, server))

@@ -134,7 +134,8 @@ impl RecordEditor<'_> {
                         continue;
                     }
                     accepted.push(change);
-                    if let Some(client) = self.catalog.sticky_rules.key(key.service, key.client)
+                    let rules = &self.catalog.sticky_rules;
+                    if let Some(client) = rules.key_to_bind(key.service, key.client, binding.server)
                         && !self.hashing.has_client_servers(key.service)
                         && !self.bind_client(client, binding.server, has_shares)
                     {

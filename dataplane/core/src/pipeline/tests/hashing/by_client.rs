@@ -1,5 +1,7 @@
 //! Tests the hashing of `sh` and `sticky` services, with two ATMs on the real replicated state.
 
+mod groups;
+
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::net::Ipv6Addr;
