@@ -1,6 +1,7 @@
 //! The command line. Doc comments on commands and options are the text of `--help`.
 
 mod changes;
+mod deployment;
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -21,6 +22,7 @@ use crate::commands::parts::PartCommand;
 use crate::commands::setup::{InitArgs, JoinArgs, TokenCommand};
 use crate::endpoint::Endpoint;
 pub(crate) use changes::{NewServer, VersionOptions};
+pub(crate) use deployment::{DrainOptions, OwnServerCommand, WaitOptions};
 
 /// Manage a cluster of ATMs.
 #[derive(Debug, Parser)]
@@ -340,18 +342,11 @@ pub(crate) enum AdminStateCommand {
     Drain {
         #[command(flatten)]
         target: ServerSelector,
-        /// Also send sticky clients to other servers
-        #[arg(long)]
-        all: bool,
-        /// Return only when the servers have no live connections left
-        #[arg(long)]
-        wait: bool,
+        #[command(flatten)]
+        drain: DrainOptions,
         /// Do not wait for open connections that have been silent for `ConnectionTimeout`
         #[arg(long, requires = "wait")]
         ignore_silent: bool,
-        /// How long to wait, such as 90s or 1h
-        #[arg(long = "for", value_name = "TIME", default_value = "10m", requires = "wait", value_parser = humantime::parse_duration, allow_hyphen_values = true)]
-        time: Duration,
         /// Do it even if this is the last server of a service
         #[arg(long)]
         force: bool,
@@ -364,16 +359,18 @@ pub(crate) enum AdminStateCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Undo `drain` and `disable`
+    /// Undo `drain` and `disable`; the server gets clients once it has passed a new check
     Enable {
         #[command(flatten)]
         target: ServerSelector,
+        #[command(flatten)]
+        wait: WaitOptions,
     },
     /// Override the server's share of new connections
     Weight {
         #[command(flatten)]
         target: ServerSelector,
-        /// 0 to 65535, or `default` for the weight in the configuration
+        /// 0 to 65535, a part of the service such as 5%, or `default` for the configured weight
         #[arg(value_name = "WEIGHT", value_parser = parse_weight, allow_negative_numbers = true)]
         weight: Weight,
         /// Set weight 0 even if this is the last server of a service
@@ -388,15 +385,7 @@ pub(crate) enum Weight {
     /// Restores the configured weight.
     Default,
     Given(u16),
-}
-
-impl Weight {
-    pub(crate) fn given(self) -> Option<u16> {
-        match self {
-            Self::Default => None,
-            Self::Given(weight) => Some(weight),
-        }
-    }
+    Percent(u16),
 }
 
 #[derive(Debug, Subcommand)]
@@ -630,6 +619,9 @@ pub(crate) enum ServerCommand {
     },
     /// Print the shell commands that set up a server without atmd
     Setup(ServerSetup),
+    /// On a server: drain, enable or remove that server, with its own certificate
+    #[command(subcommand, name = "self")]
+    Own(OwnServerCommand),
     #[command(flatten)]
     AdminState(AdminStateCommand),
 }
@@ -777,8 +769,13 @@ fn parse_weight(text: &str) -> Result<Weight, String> {
     if text == "default" {
         return Ok(Weight::Default);
     }
-    let weight = text.parse().map(Weight::Given);
-    weight.map_err(|_| "must be a whole number from 0 to 65535, or `default`".to_owned())
+    let weight = match text.strip_suffix('%').map(str::parse) {
+        Some(Ok(percent @ 1..=99)) => Some(Weight::Percent(percent)),
+        Some(_) => None,
+        None => text.parse().ok().map(Weight::Given),
+    };
+    let usage = "must be a whole number from 0 to 65535, 1% to 99%, or `default`";
+    weight.ok_or_else(|| usage.to_owned())
 }
 
 fn parse_own(text: &str) -> Result<OwnAddress, String> {

@@ -3,6 +3,7 @@
 //! No API imports another, so a change to an internal one cannot affect the public API. The `node`
 //! crate converts these types to and from its own.
 
+mod deployment;
 mod json;
 mod status;
 

@@ -6,55 +6,71 @@ use proto::admin::v1;
 use proto::admin::v1::set_server_state_request::Action;
 
 use super::{config, status};
-use crate::args::{AdminStateCommand, Format, Global, ServerSelector, Weight};
+use crate::args::{AdminStateCommand, DrainOptions, Format, Global, ServerSelector, Weight};
 use crate::client;
 use crate::error::CliError;
 use crate::output::{self, count, printable, some_of};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A connection that its client has closed counts as in use until it has been silent for this long.
-/// The server may still be sending, and the client then acknowledges that.
-const HALF_CLOSED_IDLE_MS: u64 = 2000;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of servers listed in a message while waiting.
 const NAMES_MAX: usize = 8;
 
+/// What is true after a wait has timed out.
+pub(super) const STAYS_DRAINED: &str = "the drain stays in force";
+pub(super) const STAYS_ENABLED: &str = "a server gets clients as soon as it passes its checks";
+
 pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<(), CliError> {
-    let (target, action, weight, force) = match command {
+    let (target, action, force) = match command {
         AdminStateCommand::Drain {
-            target, all, force, ..
-        } => {
-            let action = if *all {
-                Action::DrainAll
-            } else {
-                Action::Drain
-            };
-            (target, action, None, *force)
-        }
-        AdminStateCommand::Disable { target, force } => (target, Action::Disable, None, *force),
-        AdminStateCommand::Enable { target } => (target, Action::Enable, None, false),
-        AdminStateCommand::Weight {
             target,
-            weight,
+            drain,
             force,
-        } => (target, Action::Weight, weight.given(), *force),
+            ..
+        } => {
+            let action = match drain.all {
+                true => Action::DrainAll,
+                false => Action::Drain,
+            };
+            (target, action, *force)
+        }
+        AdminStateCommand::Disable { target, force } => (target, Action::Disable, *force),
+        AdminStateCommand::Enable { target, .. } => (target, Action::Enable, false),
+        AdminStateCommand::Weight { target, force, .. } => (target, Action::Weight, *force),
     };
+    let mut base = v1::SetServerStateRequest {
+        service: target.service.clone().unwrap_or_default(),
+        action: action.into(),
+        comment: target.comment.text(),
+        force,
+        ..Default::default()
+    };
+    match command {
+        AdminStateCommand::Drain { drain, .. } => base.deadline_ms = drain.deadline_ms(),
+        AdminStateCommand::Weight { weight, .. } => match *weight {
+            Weight::Default => {}
+            Weight::Given(weight) => base.weight = Some(weight.into()),
+            Weight::Percent(percent) => {
+                (base.action, base.percent) = (Action::Percent.into(), percent.into());
+            }
+        },
+        AdminStateCommand::Disable { .. } | AdminStateCommand::Enable { .. } => {}
+    }
+    // An atmd that does not know deadlines would ignore the field (ADR-0050).
+    if base.deadline_ms.is_some() && status::fetch(global).await?.format_level < 3 {
+        let why = "--deadline needs format level 3: first upgrade and start every ATM";
+        return Err(CliError::Refused(why.to_owned()));
+    }
     let mut names = Vec::new();
     for (at, server) in target.servers.iter().enumerate() {
         let request = v1::SetServerStateRequest {
-            expected_revision: 0,
             server: server.clone(),
-            service: target.service.clone().unwrap_or_default(),
-            action: action.into(),
-            weight: weight.map(u32::from),
-            comment: target.comment.text(),
-            force,
             // The first call checks all servers, so a bad list changes nothing.
             followed_by: match at {
                 0 => target.servers[1..].to_vec(),
                 _ => Vec::new(),
             },
+            ..base.clone()
         };
         let reply = client::change(global, async |mut admin| {
             Ok(admin.set_server_state(request.clone()).await?.into_inner())
@@ -71,61 +87,53 @@ pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<
             }
         }
     }
-    if let AdminStateCommand::Drain {
-        wait: true,
-        time,
-        ignore_silent,
-        ..
-    } = command
-    {
-        wait(
-            global,
-            &names,
-            target.service.as_deref(),
-            *time,
-            *ignore_silent,
-        )
-        .await?;
-        if global.output == Format::Table {
-            let names = names.join(", ");
-            output::print(&format!("drained: {}\n", printable(&names)))?;
+    let service = target.service.as_deref();
+    let state = match command {
+        AdminStateCommand::Drain {
+            drain,
+            ignore_silent,
+            ..
+        } => {
+            let Some(time) = drain.wait.time(drain.deadline) else {
+                return Ok(());
+            };
+            await_drain(global, &names, service, time, *ignore_silent).await?;
+            "drained"
         }
+        AdminStateCommand::Enable { wait, .. } => {
+            let Some(time) = wait.time(None) else {
+                return Ok(());
+            };
+            let reasons = async || match status::fetch(global).await {
+                Ok(status) => Ok(status.until_serving(&names, service)),
+                Err(error) => Ok(vec![error.to_string()]),
+            };
+            poll(time, STAYS_ENABLED, reasons).await?;
+            "serving"
+        }
+        AdminStateCommand::Disable { .. } | AdminStateCommand::Weight { .. } => return Ok(()),
+    };
+    if global.output == Format::Table {
+        output::print(&format!("{state}: {}\n", printable(&names.join(", "))))?;
     }
     Ok(())
 }
 
-/// Waits until the servers have no live connections, counting only `service` if it is given.
-async fn wait(
-    global: &Global,
-    servers: &[String],
-    service: Option<&str>,
+/// Repeats `reasons` until it returns none, for at most `time`. `then` ends the message of a timeout.
+pub(super) async fn poll(
     time: Duration,
-    ignore_silent: bool,
+    then: &str,
+    reasons: impl AsyncFn() -> Result<Vec<String>, CliError>,
 ) -> Result<(), CliError> {
     let (start, mut shown) = (Instant::now(), String::new());
-    let source = config::fetch(global, 0, true).await?.source;
-    let idle_after = (conf::check("", &source).config)
-        .map_or(conf::CONNECTION_TIMEOUT_DEFAULT, |it| {
-            it.atm_pool.connection_timeout
-        });
     loop {
-        // Keep waiting through a failover.
-        let why = match status::fetch(global).await {
-            Ok(status) => {
-                let servers = with_servers_of_parts(&status, servers, service);
-                match remaining(&status, &servers, service, idle_after, ignore_silent)? {
-                    Some(why) => why,
-                    None => match check_idle(global, &status, &servers, service).await {
-                        Ok(Some(why)) => why,
-                        Ok(None) => return Ok(()),
-                        Err(error) => error.to_string(),
-                    },
-                }
-            }
-            Err(error) => error.to_string(),
-        };
+        let reasons = reasons().await?;
+        if reasons.is_empty() {
+            return Ok(());
+        }
+        let why = some_of(&reasons, NAMES_MAX);
         if start.elapsed() >= time {
-            let why = format!("{why}; the drain stays in force");
+            let why = format!("{why}; {then}");
             return Err(CliError::NotYet { time, why });
         }
         if why != shown {
@@ -134,6 +142,37 @@ async fn wait(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Waits until the servers have no live connections, counting only `service` if it is given.
+async fn await_drain(
+    global: &Global,
+    servers: &[String],
+    service: Option<&str>,
+    time: Duration,
+    ignore_silent: bool,
+) -> Result<(), CliError> {
+    let source = config::fetch(global, 0, true).await?.source;
+    let idle_after = (conf::check("", &source).config)
+        .map_or(conf::CONNECTION_TIMEOUT_DEFAULT, |it| {
+            it.atm_pool.connection_timeout
+        });
+    let reasons = async || {
+        // Keep waiting through a failover.
+        let status = match status::fetch(global).await {
+            Ok(status) => status,
+            Err(error) => return Ok(vec![error.to_string()]),
+        };
+        let servers = with_servers_of_parts(&status, servers, service);
+        let reasons = status.until_drained(&servers, service, idle_after, ignore_silent);
+        let mut reasons = reasons.map_err(CliError::Refused)?;
+        if reasons.is_empty() {
+            let idle = check_idle(global, &status, &servers, service).await;
+            reasons.extend(idle.unwrap_or_else(|error| Some(error.to_string())));
+        }
+        Ok(reasons)
+    };
+    poll(time, STAYS_DRAINED, reasons).await
 }
 
 /// Adds the servers that parts have on the same hosts, which the drain of a whole server includes.
@@ -181,7 +220,7 @@ async fn check_idle(
             while let Some(page) = pages.message().await? {
                 for connection in page.connections {
                     match connection.state.as_str() {
-                        "closing" => in_use += u64::from(connection.idle_ms < HALF_CLOSED_IDLE_MS),
+                        "closing" => in_use += u64::from(connection.is_still_receiving()),
                         _ => silent += 1,
                     }
                 }
@@ -207,68 +246,18 @@ async fn check_idle(
     Ok(None)
 }
 
-/// Returns the reason to keep waiting, or `None` if there is none. After a crash, unrecorded
-/// connections get `idle_after` to show up. Fails if a server is back in rotation.
-fn remaining(
-    status: &v1::GetStatusResponse,
-    servers: &[String],
-    service: Option<&str>,
-    idle_after: Duration,
-    ignore_silent: bool,
-) -> Result<Option<String>, CliError> {
-    // An ATM that is not active counts all connections as idle.
-    if status.last_failover.is_none() || status.active.is_none() {
-        return Ok(Some("no ATM is active".to_owned()));
-    }
-    let mut busy = Vec::new();
-    for name in servers {
-        let entries = status.servers.iter().filter(|it| it.name == *name);
-        let offers = entries.flat_map(|it| &it.services);
-        let offers = offers.filter(|it| service.is_none_or(|service| it.name == service));
-        // Require a nonzero weight. A removed server loses its admin state and so appears enabled,
-        // but its weight is 0.
-        let mut enabled = offers.clone().filter(|it| it.mode == "enabled");
-        if let Some(offer) = enabled.find(|it| it.weight > 0) {
-            let why = format!("{} of {name} is enabled, so it will not drain", offer.name);
-            return Err(CliError::Refused(why));
-        }
-        let live: u64 = offers.clone().map(|it| it.connections).sum();
-        let silent: u64 = offers.map(|it| it.silent_connections).sum();
-        let ignored = if ignore_silent { silent } else { 0 };
-        if live > ignored {
-            let hint = match silent - ignored {
-                0 => String::new(),
-                _ => format!(
-                    ", {silent} silent (see `atmctl connections --server {name}`, or use \
-                     --ignore-silent)"
-                ),
-            };
-            busy.push(format!(
-                "{name} has {}{hint}",
-                count(live - ignored, "connection")
-            ));
-        }
-    }
-    if !status.silent_atms().is_empty() {
-        let atms = status.silent_atms().join(", ");
-        busy.push(format!("the connections on {atms} cannot be counted"));
-    }
-    let services = status.virtual_hosts.iter().flat_map(|host| &host.services);
-    let hashing = services.filter_map(|service| service.homes.as_ref());
-    let hashing =
-        Vec::from_iter(hashing.filter(|it| servers.iter().any(|name| it.leaving.contains(name))));
-    if hashing.iter().any(|it| it.unconfirmed_ms > 0) {
-        busy.push("not every ATM has confirmed the change".to_owned());
-    }
-    // A failed ATM's unrecorded connections are not counted until their next packets arrive, and
-    // its records are not counted while their address is moving.
-    let is_recent = Duration::from_millis(status.forwarders_unchanged_ms) < idle_after;
-    let has_unsynced = is_recent && hashing.iter().any(|it| it.orphans);
-    let mut placed = status.placed_addresses();
-    if busy.is_empty() && placed.any(|it| has_unsynced || it.holder.is_empty()) {
-        busy.push("there may be connections from before the last change of the ATMs".to_owned());
-    }
-    Ok((!busy.is_empty()).then(|| some_of(&busy, NAMES_MAX)))
+pub(super) fn describe_drain(drain: DrainOptions) -> String {
+    let sticky = match drain.all {
+        true => "",
+        false => " except those of its sticky clients",
+    };
+    let reset = drain.deadline.map_or_else(String::new, |time| {
+        format!(
+            ", and those left are reset in {}",
+            humantime::format_duration(time)
+        )
+    });
+    format!("gets no new connections{sticky}{reset}")
 }
 
 fn describe(
@@ -285,15 +274,15 @@ fn describe(
         None => printable(&server).into_owned(),
     };
     let what = match command {
-        AdminStateCommand::Drain { all: false, .. } => {
-            "gets no new connections except those of its sticky clients".to_owned()
-        }
-        AdminStateCommand::Drain { all: true, .. } | AdminStateCommand::Disable { .. } => {
-            "gets no new connections".to_owned()
-        }
+        AdminStateCommand::Drain { drain, .. } => describe_drain(*drain),
+        AdminStateCommand::Disable { .. } => "gets no new connections".to_owned(),
         AdminStateCommand::Enable { .. } => {
             "gets new connections again, if it is healthy".to_owned()
         }
+        AdminStateCommand::Weight {
+            weight: Weight::Percent(percent),
+            ..
+        } => format!("gets {percent}% of the new connections"),
         AdminStateCommand::Weight {
             weight: Weight::Default,
             ..

@@ -15,6 +15,7 @@ mod events;
 mod explain;
 mod import;
 mod local;
+mod own_server;
 pub(crate) mod parts;
 mod pki;
 mod report;

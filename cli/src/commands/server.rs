@@ -8,7 +8,7 @@ use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
 use serde_json::json;
 
-use super::{admin_state, config, status};
+use super::{admin_state, config, own_server, status};
 use crate::args::{Format, Global, ServerCommand, ServerSetup};
 use crate::client::{self, CHANGE_TIMEOUT};
 use crate::error::CliError;
@@ -26,6 +26,7 @@ pub(super) async fn run(global: &Global, command: &ServerCommand) -> Result<(), 
         } => config::remove_servers(global, servers, *force, options).await,
         ServerCommand::Explain { name, service } => explain(global, name, service.clone()).await,
         ServerCommand::Setup(arguments) => setup(global, arguments),
+        ServerCommand::Own(command) => own_server::run(global, command).await,
         ServerCommand::AdminState(command) => admin_state::run(global, command).await,
     }
 }

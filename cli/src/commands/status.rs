@@ -525,7 +525,7 @@ fn servers(status: &v1::GetStatusResponse) -> Table<13> {
                 (&server.method).into(),
                 (&service.name).into(),
                 state(service),
-                service.weight.into(),
+                weight(service.weight, service),
                 service.connections.into(),
                 service.idle_connections.into(),
                 traffic.opened.into(),
@@ -565,7 +565,17 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
         _ if service.role == "second-primary" => Cell::new(&service.role, Tone::Warning),
         _ if !service.role.is_empty() => Cell::new(&service.role, Tone::Plain),
         (true, _, true) => Cell::new("fallback", Tone::Plain),
+        _ if service.backup => Cell::new("backup", Tone::Plain),
         (true, _, false) => Cell::new("up", Tone::Plain),
+    }
+}
+
+/// Shows the present weight of a server whose full weight is `full`.
+fn weight(full: u32, service: &v1::ServerServiceStatus) -> Cell {
+    let unit = if service.canary { "%" } else { "" };
+    match service.slow_start_percent {
+        0 => format!("{full}{unit}").into(),
+        percent => format!("{}/{full}{unit}", f64::from(full * percent) / 100.0).into(),
     }
 }
 

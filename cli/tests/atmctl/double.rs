@@ -251,6 +251,7 @@ impl AdminService for Service {
     unused! {
         reload_config(ReloadConfigRequest) -> ReloadConfigResponse: "only atmd calls this";
         preview_config(PreviewConfigRequest) -> PreviewConfigResponse: "a lab tests this";
+        change_own_server(ChangeOwnServerRequest) -> ChangeOwnServerResponse: "a lab tests this";
         start_drill(StartDrillRequest) -> StartDrillResponse: "a lab tests this";
         get_part(GetPartRequest) -> GetPartResponse: "a lab tests this";
         change_part(ChangePartRequest) -> ChangePartResponse: "a lab tests this";

@@ -164,6 +164,7 @@ fn example() -> v1::GetStatusResponse {
                     },
                 ],
                 admin_state: Some(v1::AdminState {
+                    deadline_unix_ms: 0,
                     mode: "draining".into(),
                     weight: Some(10),
                     by: "atm2".into(),

@@ -147,6 +147,7 @@ pub fn virtual_service(
         allow: NetworkSet::default(),
         passive_checks: false,
         slow_start: None,
+        returned_ms: Default::default(),
         idle_timeout: None,
         offering: share.clone().map(|(id, _)| id).collect(),
         serving: share.map(|(id, _)| id).collect(),

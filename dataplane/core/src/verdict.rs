@@ -22,7 +22,7 @@ pub enum Verdict {
     /// A NAT packet's TTL or hop limit expired. The ATM replied with time-exceeded (RFC 792, RFC
     /// 4443 §3.3).
     TimeExceeded,
-    /// The connection's server is down, so the ATM sent the client a TCP reset (`on-down=reset`).
+    /// The connection must leave its server, so the ATM sent both of its ends a TCP reset.
     Reset,
     /// A SYN reuses the ports of a connection that may still be alive, so the ATM replied with a
     /// challenge ACK (ADR-0016). Or its client is at its limit, and is asked about its connections

@@ -4,6 +4,7 @@ use conf::{Protocol, Scheduler};
 use model::command::{Command, Control, Response as Outcome};
 use model::health::{AdminState, HOST, OverrideKey};
 use model::ids::{ServerId, VirtualServiceId};
+use model::level::Level;
 use model::state::State;
 use proto::admin::v1;
 use tonic::Status;
@@ -16,13 +17,25 @@ use crate::real_server::plans::Servers;
 /// The maximum length of `followed_by`. Each listed server costs one dry run of the change.
 const FOLLOWED_BY_MAX: usize = 1000;
 
+/// The latest deadline of a drain: 30 days.
+const DEADLINE_MS_MAX: u64 = 30 * 24 * 3_600_000;
+
 /// Commits the admin state, and returns the number of connections that the server still has.
 pub(super) async fn set_server_state(
     api: &Api,
     request: v1::SetServerStateRequest,
 ) -> Result<v1::SetServerStateResponse, Status> {
     let (node, servers) = (&*api.node, &*api.servers);
-    let action = action(&request)?;
+    let action = action(&request, node.unix_ms())?;
+    if matches!(
+        action,
+        AdminState::DrainUntil { .. } | AdminState::Percent(_)
+    ) && node.read(State::level) < Level::THIRD
+    {
+        return Err(Status::failed_precondition(
+            "a deadline or a percentage needs format level 3: first upgrade and start every ATM",
+        ));
+    }
     let by = author(node, &request.comment)?;
     // Serialize changes, or two concurrent drains could each assume that the other server stays in
     // rotation.
@@ -39,8 +52,7 @@ pub(super) async fn set_server_state(
             server: server_name(state, server),
             service: request.service.clone(),
         };
-        let other =
-            other_line(state, servers, &key).filter(|_| !matches!(action, AdminState::Weight(_)));
+        let other = other_line(state, servers, &key).filter(|_| !action.is_weight());
         Ok::<_, Status>(Vec::from_iter([key].into_iter().chain(other)))
     };
     let change_of = |key: &OverrideKey| Control::SetAdminState {
@@ -96,7 +108,11 @@ pub(super) async fn set_server_state(
 }
 
 /// Returns the key for the `Server` line that has the same host and port in the other IP version.
-fn other_line(state: &State, servers: &Servers, key: &OverrideKey) -> Option<OverrideKey> {
+pub(super) fn other_line(
+    state: &State,
+    servers: &Servers,
+    key: &OverrideKey,
+) -> Option<OverrideKey> {
     let mut configured = state.servers().values().filter(|it| it.configured);
     let own = configured.clone().find(|it| it.name == key.server)?;
     let address = servers.other_address(own.address)?;
@@ -130,7 +146,7 @@ fn lost_service(before: &State, after: &State) -> Option<String> {
     Some(format!("{} at {}", service.name, service.vip))
 }
 
-fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
+fn action(request: &v1::SetServerStateRequest, now_ms: u64) -> Result<AdminState, Status> {
     use v1::set_server_state_request::Action;
     let refused = |field, why| Err(errors::invalid_field(field, why));
     if request.server.is_empty() {
@@ -142,11 +158,27 @@ fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
     if request.weight.is_some() && request.action() != Action::Weight {
         return refused("weight", "only with ACTION_WEIGHT");
     }
+    if request.percent != 0 && request.action() != Action::Percent {
+        return refused("percent", "only with ACTION_PERCENT");
+    }
+    let drain = |sticky| match request.deadline_ms {
+        None => Ok(AdminState::Drain { sticky }),
+        Some(ms @ 0..=DEADLINE_MS_MAX) => Ok(AdminState::DrainUntil {
+            sticky,
+            until_ms: now_ms + ms,
+        }),
+        Some(_) => refused("deadline_ms", "at most 30 days"),
+    };
     match request.action() {
+        Action::Drain => drain(true),
+        Action::DrainAll => drain(false),
+        _ if request.deadline_ms.is_some() => refused("deadline_ms", "only with a drain"),
+        Action::Percent => match u16::try_from(request.percent) {
+            Ok(percent @ 1..=99) => Ok(AdminState::Percent(percent)),
+            Ok(_) | Err(_) => refused("percent", "from 1 to 99"),
+        },
         Action::Unspecified => refused("action", "one is needed"),
         Action::Enable => Ok(AdminState::Enable),
-        Action::Drain => Ok(AdminState::Drain { sticky: true }),
-        Action::DrainAll => Ok(AdminState::Drain { sticky: false }),
         Action::Disable => Ok(AdminState::Disable),
         Action::Weight => match request.weight.map(u16::try_from).transpose() {
             Ok(weight) => Ok(AdminState::Weight(weight)),

@@ -14,6 +14,7 @@ use proto::admin::v1;
 use proto::peer::v1 as peer;
 use tonic::Status;
 
+use super::spares::Spares;
 use crate::health::HealthDetails;
 pub(super) use crate::timing::millis;
 
@@ -200,12 +201,13 @@ pub(super) fn virtual_hosts(
         return Vec::new();
     };
     let mut by_host: BTreeMap<&String, Vec<v1::VirtualServiceStatus>> = BTreeMap::new();
-    let mut by_share = PerList::default();
+    let (mut by_share, mut by_rotation) = (PerList::default(), PerList::default());
     let rotations = state.availability().rotations();
     for (id, entry, rotation) in rotations.filter(|(_, entry, _)| entry.configured) {
         let accepting: &Vec<ServerId> = by_share.get(&rotation.share, || accepting(state, id));
+        let spares = *by_rotation.get(&rotation.share, || Spares::count(state, id, &rotation));
         let servers_up = rotation.healthy_servers.len();
-        let status = virtual_service(state, loads, (id, entry), accepting, servers_up);
+        let status = virtual_service(state, loads, (id, entry), accepting, servers_up, spares);
         by_host.entry(&entry.virtual_host).or_default().push(status);
     }
     let mut floating: BTreeMap<String, Vec<_>> = BTreeMap::new();
@@ -261,6 +263,7 @@ fn virtual_service(
     (id, entry): (VirtualServiceId, &ServiceEntry),
     accepting: &[ServerId],
     servers_up: usize,
+    spares: Spares,
 ) -> v1::VirtualServiceStatus {
     let settings = state.catalog().settings(id);
     let configured = state.catalog().server_group(id).map_or(0, |group| {
@@ -282,6 +285,11 @@ fn virtual_service(
         [only] => state.servers().get(only),
         _ => None,
     };
+    let fallbacks = state.catalog().fallbacks(id);
+    let fallback = fallbacks.iter().find(|it| accepting.contains(it));
+    let fallback = fallback
+        .or(fallbacks.first())
+        .and_then(|it| state.servers().get(it));
     v1::VirtualServiceStatus {
         servers_accepting: u32::try_from(accepting.len()).unwrap_or(u32::MAX),
         servers_configured: u32::try_from(configured).unwrap_or(u32::MAX),
@@ -307,9 +315,10 @@ fn virtual_service(
         servers_up: u32::try_from(servers_up).unwrap_or(u32::MAX),
         scheduler: settings.map_or("", |it| it.scheduler.as_str()).into(),
         replication: settings.map_or("", |it| it.replication.as_str()).into(),
-        fallback: settings
-            .and_then(|service| service.fallback.clone())
-            .unwrap_or_default(),
+        fallback: fallback.map_or_else(String::new, |server| server.name.clone()),
+        servers_resting: spares.resting,
+        backups_waiting: spares.backups_waiting,
+        fallbacks_up: spares.fallbacks_up,
         on_down: settings.map_or("", |it| it.on_down.as_str()).into(),
     }
 }
@@ -352,6 +361,7 @@ pub(super) fn servers(
     state: &State,
     loads: &Loads,
     health: &HealthDetails,
+    now_ms: u64,
 ) -> Vec<v1::ServerStatus> {
     let uses = uses_by_server(state, loads);
     let unchecked = health.unchecked.iter().chain(state.pending());
@@ -395,6 +405,9 @@ pub(super) fn servers(
                 && usage.weight.is_some()
                 && state.catalog().is_single_writer(name)
                 && state.availability().is_healthy(*id, name);
+            let ramp = state
+                .availability()
+                .slow_start_percent(*id, *service_id, now_ms);
             services.push(v1::ServerServiceStatus {
                 role: role.into(),
                 traffic: None,
@@ -411,6 +424,9 @@ pub(super) fn servers(
                 mode: mode.as_str().into(),
                 weight_configured: configured.into(),
                 fallback,
+                backup: usage.is_backup,
+                canary: state.availability().is_canary(*id, name),
+                slow_start_percent: ramp.filter(|_| mode == Mode::Enabled).map_or(0, u32::from),
                 unchecked: lacks_role
                     || unchecked.contains(&(*id, name))
                     || state.pending().contains(&CheckTarget::new(*id, HOST)),
@@ -445,6 +461,7 @@ fn check_times(health: &HealthDetails, server: ServerId, service: &str) -> Optio
 struct ServerUse {
     /// The configured weight, if the server is in a pool of the service.
     weight: Option<u16>,
+    is_backup: bool,
     is_fallback: bool,
     load: Load,
 }
@@ -462,9 +479,10 @@ fn uses_by_server(
         };
         for &(server, weight) in &group.weights {
             let usage = uses.entry(server).or_default().entry(service);
-            usage.or_default().weight = Some(weight);
+            let usage = usage.or_default();
+            (usage.weight, usage.is_backup) = (Some(weight), group.backups.contains(&server));
         }
-        if let Some(server) = group.fallback {
+        for &server in &group.fallbacks {
             let usage = uses.entry(server).or_default().entry(service);
             usage.or_default().is_fallback = true;
         }
@@ -508,6 +526,11 @@ fn admin_state(state: &State, server: &str, service: &str) -> Option<v1::AdminSt
         weight: present.weight.map(u32::from),
         by: present.by.clone(),
         at_unix_ms: present.at_ms,
+        deadline_unix_ms: match present.deadline {
+            None => 0,
+            Some(model::health::Deadline::At(until_ms)) => until_ms,
+            Some(model::health::Deadline::Passed) => present.at_ms,
+        },
     })
 }
 

@@ -66,7 +66,7 @@ pub(super) async fn explain_server(
     let now = engine.snapshot().await.map_err(gone)?;
 
     let health = health.details();
-    let mut known = convert::servers(&state, &now.loads, &health);
+    let mut known = convert::servers(&state, &now.loads, &health, node.unix_ms());
     servers.add_reports(&mut known);
     // After a `Server` line changes, the old entry remains for as long as it has connections.
     let all = known.into_iter().zip(state.servers());
@@ -105,7 +105,9 @@ pub(super) async fn explain_server(
     for service in names {
         let frames = describe_frames(&state, (*id, service), &earlier, &later);
         let offer = server.services.iter().find(|offer| offer.name == service);
-        let has_check = |it: &conf::Service| it.name == service && it.agent != Agent::None;
+        let has_check = |it: &conf::Service| {
+            it.name == service && it.check_lines().any(|line| *line.agent != Agent::None)
+        };
         let is_checked = config.is_some_and(|all| all.services.iter().any(has_check));
         let mut facts = match offer {
             Some(offer) => service_facts(offer, is_checked, &frames),
@@ -117,6 +119,10 @@ pub(super) async fn explain_server(
             )],
         };
         facts.extend(handshake_facts(&state, (*id, service), &now.outliers));
+        if let Some(other) = state.availability().held_back_by(*id, service) {
+            let text = format!("it gets no new clients of {other}, which shares them");
+            facts.push(fact(service, "sticky group", Effect::Blocks, text));
+        }
         let facts = with_others(facts, own_name, service, &others);
         let is_chosen = state.availability().rotations().any(|(at, _, rotation)| {
             let mut share = rotation.share.iter();
@@ -143,7 +149,8 @@ fn forwarders_to<'s>(state: &'s State, server: &str) -> BTreeSet<&'s str> {
     let services = state.services().iter().filter(|(id, _)| {
         let offered = state.catalog().offered(**id).into_iter();
         let offered = offered.map(|(server, _)| server);
-        offered.chain(state.catalog().fallback(**id)).any(is_named)
+        let fallbacks = state.catalog().fallbacks(**id).iter().copied();
+        offered.chain(fallbacks).any(is_named)
     });
     let atms = services.flat_map(|(_, entry)| state.leases().forwarders_of(entry.vip));
     atms.collect()
@@ -297,6 +304,15 @@ fn service_facts(
             Effect::Blocks,
             "0: only clients that belong to it".to_owned(),
         ),
+        _ if offer.backup => (
+            Effect::Limits,
+            "`backup`: only while no regular server can take them".to_owned(),
+        ),
+        (weight, _) if offer.slow_start_percent > 0 => (
+            Effect::Limits,
+            format!("{}% of {weight}, in slow start", offer.slow_start_percent),
+        ),
+        (weight, _) if offer.canary => (Effect::None, format!("{weight}% of the service")),
         (weight, _) => (Effect::None, weight.to_string()),
     };
     facts.push(fact(name, "weight", effect, text));

@@ -90,7 +90,8 @@ fn members<'s>(
     let own = loads.range((id, ServerId(0))..=(id, ServerId(u16::MAX)));
     let used = own.filter(|(_, load)| load.live > 0 || load.idle > 0);
     weights.extend(used.map(|((_, server), _)| (*server, None)));
-    weights.extend(state.catalog().fallback(id).map(|server| (server, Some(1))));
+    let fallbacks = state.catalog().fallbacks(id).iter();
+    weights.extend(fallbacks.map(|server| (*server, Some(1))));
     let service = state.catalog().offered_as(id);
     let offered = state.catalog().offered(id).into_iter();
     let offered =
@@ -148,7 +149,7 @@ mod tests {
         let (state, loads) = (state(), Loads::new());
         let mut status = v1::GetStatusResponse {
             virtual_hosts: convert::virtual_hosts(&state, &loads, |_| None),
-            servers: convert::servers(&state, &loads, &HealthDetails::default()),
+            servers: convert::servers(&state, &loads, &HealthDetails::default(), 0),
             ..Default::default()
         };
         let request = v1::GetStatusRequest {

@@ -25,6 +25,7 @@ mod keys;
 mod limits;
 mod lists;
 mod members;
+mod own_server;
 mod parts;
 
 mod relay;
@@ -34,6 +35,7 @@ mod report;
 mod rotation;
 mod service;
 mod shared_lists;
+mod spares;
 mod stale_file;
 mod status;
 mod status_events;

@@ -16,8 +16,8 @@ use super::renumbering::Renumbering;
 use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, drill,
-    errors, events, explain, find_active, keys, lists, parts, report, rotation, shared_lists,
-    tokens, trace, traffic,
+    errors, events, explain, find_active, keys, lists, own_server, parts, report, rotation,
+    shared_lists, tokens, trace, traffic,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -387,6 +387,21 @@ impl admin_service_server::AdminService for AdminService {
         let audit = Audit::begin("SetServerState", &request);
         let here = |message| admin_state::set_server_state(api, message);
         audit.end(relay::at_leader(&api.node, request, remote!(set_server_state), here).await)
+    }
+
+    async fn change_own_server(
+        &self,
+        request: Request<v1::ChangeOwnServerRequest>,
+    ) -> Result<Response<v1::ChangeOwnServerResponse>, Status> {
+        let api = self.api()?;
+        let is_change = request.get_ref().action != 0;
+        let audit = is_change.then(|| Audit::begin("ChangeOwnServer", &request));
+        let here = |message| own_server::change(api, message);
+        let done = relay::at_leader(&api.node, request, remote!(change_own_server), here).await;
+        match audit {
+            Some(audit) => audit.end(done),
+            None => done,
+        }
     }
 
     async fn block_clients(

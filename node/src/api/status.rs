@@ -71,7 +71,8 @@ impl Api {
             stand_in.map_or_else(|| usage.sum(), |it| AtmUsage::own(&self.node, state, &it));
         let loads = total.loads;
         let (connections, idle_connections) = convert::sum(&loads);
-        let mut servers = convert::servers(state, &loads, &self.health.details());
+        let mut servers =
+            convert::servers(state, &loads, &self.health.details(), self.node.unix_ms());
         let of_servers = self.servers.add_reports(&mut servers).into_iter();
         let mut warnings = Vec::from_iter(of_servers.map(|(host, text)| Warning {
             host,

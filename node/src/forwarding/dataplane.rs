@@ -399,6 +399,7 @@ impl Dataplane {
         }
         table.atms.extend(&own);
         table.longest_silence = self.host.longest_silence();
+        table.unix_ms = crate::timing::unix_ms(&*self.host.clock());
         let ifaces: BTreeMap<IpAddr, IfaceId> = table.vip_ifaces.iter().copied().collect();
         // A VIP keeps its interface if its network disappears briefly.
         let before: BTreeMap<IpAddr, IfaceId> = inputs.announced.drain(..).collect();

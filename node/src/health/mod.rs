@@ -36,7 +36,9 @@ use model::health::judge::{
     CheckReport, DownReason, Judge, Majority, REPORT_INTERVAL, SILENCE_MAX,
 };
 use model::health::role_votes::RoleVotes;
-use model::health::{CheckPlan, CheckTarget, EventKind, HealthVerdict, ScriptStep};
+use model::health::{
+    AdminState, CheckPlan, CheckTarget, EventKind, HealthVerdict, OverrideKey, ScriptStep,
+};
 use model::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use model::level::Level;
 use model::state::Ineligibility;
@@ -143,6 +145,7 @@ enum ProposalKey {
     Run(u64),
     ActivePeriod(Epoch),
     Blocks,
+    Deadline(OverrideKey),
 }
 
 /// A proposal in flight. The response is `None` if it was not committed.
@@ -157,6 +160,10 @@ struct HealthTask {
     scripts: Scripts,
     /// Every check target, with the time for which a result stays fresh.
     fresh_for: BTreeMap<CheckTarget, Duration>,
+    /// The targets that await a verdict, and that this ATM has begun to check for it.
+    pending: BTreeSet<CheckTarget>,
+    /// The time of the next deadline of a drain, on the active ATM.
+    next_deadline: Option<tokio::time::Instant>,
     /// True while this ATM's results differ from the verdicts.
     differs: bool,
     /// The targets that the dataplane avoids while it bypasses the log.
@@ -208,6 +215,8 @@ pub(crate) async fn run(
         prober: Prober::new(&node, Arc::clone(&dataplane), check_thread),
         scripts: Scripts::default(),
         fresh_for: BTreeMap::new(),
+        pending: BTreeSet::new(),
+        next_deadline: None,
         differs: false,
         bypass: None,
         doubted: (BTreeSet::new(), now),
@@ -248,6 +257,7 @@ pub(crate) async fn run(
         if (task.generation != Some(generation) || has_moved) && !is_stale {
             task.follow_config();
         }
+        task.follow_pending();
         task.note_results();
         task.act();
         task.follow_stall(&dataplane).await;
@@ -264,6 +274,9 @@ pub(crate) async fn run(
                 task.differs = local_failures::compare(&node, &task.prober, &task.fresh_for);
             }
             () = task.prober.news() => {}
+            Some(()) = OptionFuture::from(task.next_deadline.map(tokio::time::sleep_until)) => {
+                (task.next_deadline, task.scripts_are_due) = (None, true);
+            }
             Some(mut arrived) = arrived.recv() => if arrived.is_doubt {
                 task.receive_doubts(from_wire(arrived));
             } else {
@@ -318,6 +331,7 @@ impl HealthTask {
         let Some((targets, pending)) = changed else {
             return;
         };
+        self.prober.checks.follow(&targets, &self.node);
         self.prober.follow(&targets, &pending);
         (self.view.lock().checks).retain(|it, _| targets.contains_key(it));
         let fresh = targets.into_iter();
@@ -326,6 +340,24 @@ impl HealthTask {
             .collect();
         self.report.request();
         self.judgement.request();
+    }
+
+    /// Checks the targets of a server that was just enabled, whose results may be from before a
+    /// deployment.
+    fn follow_pending(&mut self) {
+        let has_changed = |state: &model::state::State| *state.pending() != self.pending;
+        let Some(pending) = self
+            .node
+            .read(|it| has_changed(it).then(|| it.pending().clone()))
+        else {
+            return;
+        };
+        self.prober
+            .check_again(&Vec::from_iter(pending.difference(&self.pending)));
+        if let Some((_, judge)) = &mut self.judging {
+            judge.set_pending(&pending, self.node.clock.now());
+        }
+        self.pending = pending;
     }
 
     fn note_results(&mut self) {
@@ -361,6 +393,7 @@ impl HealthTask {
         if std::mem::replace(&mut self.scripts_are_due, false) {
             self.run_scripts(period);
             self.end_blocks();
+            self.end_drains();
         }
         let now = tokio::time::Instant::now();
         if self.judgement.try_start(now) {
@@ -387,6 +420,7 @@ impl HealthTask {
 
     /// Tells the monitor whether the servers reply only to other ATMs, and which checks cannot run.
     fn sample_conditions(&mut self) {
+        self.prober.checks.sample(&self.node);
         let (local, is_silent) = (&self.node.local, self.prober.gets_no_reply());
         match is_silent {
             true => local.replies.note_silence(Source::AnyServer, SILENCE_MAX),
@@ -449,6 +483,8 @@ impl HealthTask {
                 .collect()
         }));
         let atms = self.node.peers.now().len() + 1;
+        // A verdict must not rest on results from before an `enable` that this task has yet to see.
+        let known = &self.pending;
         let judgement = judge.judge(&self.fresh_for, atms, self.node.clock.now());
         self.view.lock().suspected = judgement.suspected;
 
@@ -459,7 +495,7 @@ impl HealthTask {
             let all = judgement.verdicts.into_iter();
             let new = all.filter(|(target, verdict)| {
                 state.health().is_down(target) != verdict.down.is_some()
-                    || state.pending().contains(target)
+                    || (state.pending().contains(target) && known.contains(target))
             });
             let new = new.map(|(target, majority)| HealthVerdict {
                 target,
@@ -471,11 +507,7 @@ impl HealthTask {
             if state.level() >= Level::SECOND {
                 let working =
                     LazyCell::new(|| self.evidence.working_services(state, self.node.clock.now()));
-                let unreachable = self
-                    .prober
-                    .failures()
-                    .filter(|(_, why)| matches!(why, Some(Reason::Connect(_))));
-                let unreachable = unreachable.map(|(target, _)| target.clone()).collect();
+                let failure = |target: &CheckTarget| self.prober.failure(target);
                 let works = |id, is_kept| {
                     working
                         .get(&id)
@@ -483,7 +515,7 @@ impl HealthTask {
                 };
                 state
                     .availability()
-                    .keep_last_servers(&mut verdicts, at_ms, &unreachable, works);
+                    .keep_last_servers(&mut verdicts, at_ms, failure, works);
             }
             // The next judgement finds the rest.
             verdicts.truncate(2 * VERDICTS_MAX);
@@ -554,6 +586,31 @@ impl HealthTask {
         });
         if is_due {
             self.propose(ProposalKey::Blocks, Control::EndBlocks { at_ms });
+        }
+    }
+
+    /// Proposes the end of the drains whose deadline has come.
+    fn end_drains(&mut self) {
+        let at_ms = self.node.unix_ms();
+        let (due, later): (Vec<_>, Vec<_>) = self.node.read(|state| {
+            let deadlines = state.health().deadlines();
+            let deadlines = deadlines.map(|(key, until_ms)| (key.clone(), until_ms));
+            deadlines.partition(|(_, until_ms)| *until_ms <= at_ms)
+        });
+        let next_ms = later.iter().map(|(_, until_ms)| until_ms - at_ms).min();
+        let wait = next_ms.map(|ms| Duration::from_millis(ms).min(REPORT_INTERVAL));
+        self.next_deadline = wait.map(|it| tokio::time::Instant::now() + it);
+        for (key, _) in due {
+            let by = self
+                .node
+                .read(|state| Some(state.overrides().get(&key)?.by.clone()));
+            let end = Control::SetAdminState {
+                key: key.clone(),
+                action: AdminState::EndDrain,
+                by: by.unwrap_or_default(),
+                at_ms,
+            };
+            self.propose(ProposalKey::Deadline(key), end);
         }
     }
 

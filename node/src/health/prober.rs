@@ -8,7 +8,7 @@ use dataplane::Clock;
 use model::Instant;
 use model::health::judge::{BACKUP_SLOWDOWN, CheckReport, DownReason, Streak};
 use model::health::role_votes::RoleReport;
-use model::health::{Check, CheckSpec, CheckTarget, HOST, Role};
+use model::health::{Check, CheckSpec, CheckTarget, Failure, HOST, Role};
 use model::ids::ServerId;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
@@ -44,7 +44,7 @@ pub(super) struct CheckResult {
     pub(super) took: Duration,
     ended: tokio::time::Instant,
     /// The check specification that produced this result. The result is discarded if the target's
-    /// specification has since changed.
+    /// checks have been restarted since.
     spec: Arc<CheckSpec>,
     pub(super) outcome: Result<Option<Role>, CheckError>,
     passed_at_vip: bool,
@@ -148,7 +148,7 @@ impl Prober {
     }
 
     /// Replaces the set of targets. Checks whose specification is unchanged keep running. The
-    /// `pending` targets get no clients until they pass, so they are checked at once.
+    /// `pending` targets get no clients until they pass, so a new one is checked at once.
     pub(super) fn follow(
         &mut self,
         specs: &BTreeMap<CheckTarget, CheckSpec>,
@@ -179,21 +179,43 @@ impl Prober {
                 true => spec.frequency.min(pending_spread),
                 false => spec.frequency,
             };
-            let first = phase(spread, &(self.me, number / TOGETHER));
-            let spec = Arc::new(spec.clone());
-            let check = check_forever(
-                Arc::clone(&self.checks),
-                Arc::clone(&self.dataplane),
-                target.clone(),
-                Arc::clone(&spec),
-                first,
-                self.pace.subscribe(),
-                self.sender.clone(),
-            );
-            let task = self.tasks.spawn_on(check, &self.thread);
-            self.running.insert(target.clone(), (spec, task));
+            self.start(target, spec.clone(), spread, number);
         }
         while self.tasks.try_join_next().is_some() {}
+    }
+
+    /// Forgets the results of these targets, with those that are under way, and checks them at once.
+    pub(super) fn check_again(&mut self, targets: &[&CheckTarget]) {
+        let spread = PENDING_SPACING * u32::try_from(targets.len()).unwrap_or(u32::MAX);
+        for (number, target) in targets.iter().enumerate() {
+            if let Some((spec, task)) = self.running.remove(*target) {
+                task.abort();
+                self.found.remove(*target);
+                self.start(
+                    target,
+                    CheckSpec::clone(&spec),
+                    spec.frequency.min(spread),
+                    number,
+                );
+            }
+        }
+        while self.tasks.try_join_next().is_some() {}
+    }
+
+    /// Starts the checks of the target with this `number`. The first begins within `spread`.
+    fn start(&mut self, target: &CheckTarget, spec: CheckSpec, spread: Duration, number: usize) {
+        let spec = Arc::new(spec);
+        let check = check_forever(
+            Arc::clone(&self.checks),
+            Arc::clone(&self.dataplane),
+            target.clone(),
+            Arc::clone(&spec),
+            phase(spread, &(self.me, number / TOGETHER)),
+            self.pace.subscribe(),
+            self.sender.clone(),
+        );
+        let task = self.tasks.spawn_on(check, &self.thread);
+        self.running.insert(target.clone(), (spec, task));
     }
 
     pub(super) fn set_pace(&self, pace: Pace) {
@@ -224,10 +246,12 @@ impl Prober {
     /// Records a check result. Returns true if there is news for a health report.
     pub(super) fn note(&mut self, result: CheckResult) -> bool {
         let (target, spec, passed_at_vip) = (result.target, result.spec, result.passed_at_vip);
-        if self.running.get(&target).map(|(now, _)| now) != Some(&spec) {
+        let running = self.running.get(&target);
+        if !running.is_some_and(|(now, _)| Arc::ptr_eq(now, &spec)) {
             return false;
         }
-        let is_doubtful = result.outcome.is_err() || passed_at_vip != spec.vip.is_some();
+        let needs_reply_at_vip = spec.vip.is_some() && !spec.is_one_way();
+        let is_doubtful = result.outcome.is_err() || passed_at_vip != needs_reply_at_vip;
         let was_answered = was_answered(&result.outcome);
         let outcome = match result.outcome {
             Ok(role) => Ok(role),
@@ -310,6 +334,17 @@ impl Prober {
         let found = self.found.iter();
         let down = found.filter(|(_, it)| it.was_started() && it.streak.up() == Some(false));
         down.map(|(target, it)| (target, it.reason.as_ref()))
+    }
+
+    /// Returns how the latest check of `target` has failed, if it has.
+    pub(super) fn failure(&self, target: &CheckTarget) -> Option<Failure> {
+        let found = self.found.get(target)?;
+        Some(match found.reason.as_ref()? {
+            Reason::LoginRefused(_) | Reason::ProgramNotStarted { .. } => Failure::OfCheck,
+            Reason::Connect(_) if found.was_answered => Failure::Refused,
+            Reason::Connect(_) => Failure::Unreachable,
+            _ => Failure::Asked,
+        })
     }
 
     /// Returns the targets that this ATM cannot check, with the reason.

@@ -15,6 +15,8 @@ impl Level {
     pub const FIRST: Self = Self(1);
     /// Adds the phases of connections, `timeout=`, and hashing for `sh` and `sticky`.
     pub const SECOND: Self = Self(2);
+    /// Adds deeper checks, backup servers, sticky groups, deadlines of drains, and canaries.
+    pub const THIRD: Self = Self(3);
 
     /// Returns the newest level that this build can read and write.
     #[must_use]
@@ -23,9 +25,9 @@ impl Level {
         // the next release.
         #[cfg(feature = "planted")]
         if crate::planted::is_next_version() {
-            return Self(Self::SECOND.0 + 1);
+            return Self(Self::THIRD.0 + 1);
         }
-        Self::SECOND
+        Self::THIRD
     }
 }
 

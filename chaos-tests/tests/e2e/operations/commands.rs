@@ -42,7 +42,7 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
     sees(
         "serv1",
         "atmctl events 2>&1",
-        "only `atmctl status` works here",
+        "only `atmctl status` and `atmctl server self` work here",
     );
     let lines = cluster.flowing_lines(9);
     sees(

@@ -6,6 +6,7 @@ mod claims;
 mod commands;
 mod cost;
 mod departures;
+mod deployments;
 mod drains;
 mod drill;
 mod failover_time;

@@ -104,21 +104,21 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
         replace(&cluster, backup, next, &env);
         wait_for_json(&cluster, backup, &["status"], |status| {
             let upgraded = status["atms"].as_array().unwrap().iter();
-            let upgraded = upgraded.filter(|atm| atm["format_level"] == 3).count();
+            let upgraded = upgraded.filter(|atm| atm["format_level"] == 4).count();
             upgraded == backups.iter().position(|host| host == backup).unwrap() + 1
         });
     }
     let held_back = cluster.name_of(&active);
     wait_for_json(&cluster, &backups[0], &["status"], |status| {
         let notices = status["notices"].to_string();
-        status["format_level"] == 2 && notices.contains(&format!("{held_back} (atmd "))
+        status["format_level"] == 3 && notices.contains(&format!("{held_back} (atmd "))
     });
     digests_agree(&cluster);
 
     replace(&cluster, &active, next, &env);
     for host in cluster.atms() {
         wait_for_json(&cluster, &host, &["status"], |status| {
-            status["format_level"] == 3 && !status["notices"].to_string().contains("format level")
+            status["format_level"] == 4 && !status["notices"].to_string().contains("format level")
         });
     }
     // Commit an entry at the new format level, which every ATM must read.
@@ -135,7 +135,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     // The old version refuses a data directory that it cannot read.
     let sound = program("atmd").unwrap();
     replace(&cluster, &backups[0], sound.to_str().unwrap(), &[]);
-    let refusal = "it has format level 3, and this version of atmd reads up to level 2";
+    let refusal = "it has format level 4, and this version of atmd reads up to level 3";
     cluster.wait_for_log(&backups[0], refusal);
     start(&cluster, &backups[0], next, &env);
     wait_for_json(&cluster, &backups[0], &["status"], |status| {

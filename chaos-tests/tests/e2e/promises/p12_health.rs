@@ -250,10 +250,11 @@ fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
         "after a failover"
     );
     cluster.heal(&injected);
-    cluster.admin("server enable serv1");
+    cluster.admin("server enable serv1 --wait");
     cluster.admin("server weight serv2 0 --service lines");
     assert_eq!(servers_of_new(&cluster, 4), names(&["serv1"]));
     cluster.admin("server weight serv2 default --service lines");
+    cluster.admin("server enable serv2 --wait");
     assert_eq!(servers_of_new(&cluster, 6), names(&["serv1", "serv2"]));
     let kinds: Vec<String> = events(&cluster)
         .into_iter()
@@ -395,7 +396,8 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     cluster.unfilter(&["serv2"]);
     cluster.until("serv2 is up", |status| lines_of(status, "serv2").healthy);
 
-    // One backup can no longer reach the servers.
+    // One backup can no longer reach the servers. The script does not check a sorry server.
+    change_services(&cluster, |it| it.fallbacks.clear());
     let (_, blind) = cluster.active_and_backup();
     let name = cluster.name_of(&blind);
     cluster.filter(&[&blind], "output", "icmp type echo-request drop");

@@ -137,7 +137,9 @@ async fn keep_last_server(global: &Global, names: &BTreeSet<&str>) -> Result<(),
             let place = format!("{} at {}", service.name, service.vip);
             let lost = leaving.entry(place.clone()).or_insert(0);
             *lost += 1;
-            if *lost >= service.servers_accepting && service.fallback.is_empty() {
+            if *lost >= service.servers_accepting + service.backups_waiting
+                && service.fallback.is_empty()
+            {
                 return Err(CliError::Refused(format!(
                     "no server would be left to take new connections of {place}: add or enable \
                      another one first, or use --force"

@@ -97,7 +97,7 @@ struct Node {
     /// The forwarding method of a server, or the scheduler of a service.
     method: String,
     state: Cell,
-    weight: Option<u32>,
+    weight: Option<Cell>,
     health: Health,
     load: Load,
     children: Vec<Node>,
@@ -240,15 +240,9 @@ fn service(
     });
     let children: Vec<Node> = members.collect();
     let configured = service.servers_configured;
-    // Subtract a healthy fallback server, which `servers_up` counts even though it is in no pool.
-    let is_spare = |it: &&v1::ServerServiceStatus| it.fallback && it.healthy;
-    let fallback = servers.get(service.fallback.as_str());
-    let spare = fallback
-        .and_then(|it| it.service(&service.name))
-        .filter(is_spare);
     let up = service
         .servers_up
-        .saturating_sub(spare.is_some().into())
+        .saturating_sub(service.fallbacks_up)
         .min(configured);
     let text = format!("{up}/{configured} up");
     let (health, state) = match service.servers_accepting {
@@ -302,7 +296,10 @@ fn server(
             Tone::Plain | Tone::Good => Health::Up,
         },
         state,
-        weight: Some(member.weight),
+        weight: Some(match server.service(service) {
+            Some(offer) => super::weight(member.weight, offer),
+            None => member.weight.into(),
+        }),
         load: Load {
             connections: member.connections,
             idle: member.idle_connections,
@@ -380,7 +377,7 @@ impl Rows {
             (&node.address).into(),
             (&node.method).into(),
             node.state.clone(),
-            node.weight.map_or_else(|| ABSENT.into(), Cell::from),
+            node.weight.clone().unwrap_or_else(|| ABSENT.into()),
             node.load.connections.into(),
             node.load.idle.into(),
             format_rate(node.load.opened_per_second).into(),

@@ -81,6 +81,12 @@ impl Connections {
         }
     }
 
+    /// Stops counting a connection that is to be reset, until its client sends a packet.
+    pub(crate) fn stop_counting(&mut self, id: u32) {
+        self.inherit(id);
+        self.set_doubt(id, Doubt::Denied);
+    }
+
     /// Notes a FIN from the side that did not open the connection.
     pub(super) fn close_by_server(&mut self, id: u32) {
         self.set_doubt(id, Doubt::ClosedByServer);

@@ -75,6 +75,11 @@ impl Forwarder {
         cx.flows.scan_some(&cx.routing.table, cx.counters);
         affinity.begin_hash_commits(cx, now);
         let added = cx.routing.table.newly_announced(&previous);
+        let mut services = cx.routing.table.services().iter();
+        let old = |id| previous.service_of(id).ok().filter(|_| gained.is_empty());
+        if services.any(|it| it.resets_more_than(old(it.id))) {
+            self.pipeline.begin_resets(now);
+        }
         if has_other_vips || !added.is_empty() {
             self.announcer.add_vips(&added, now);
         }
@@ -163,6 +168,10 @@ impl Forwarder {
                 cx.flows.scan_some(&cx.routing.table, cx.counters);
                 let epoch = lease.map_or(0, |lease| lease.epoch.0);
                 affinity.exclusive.nat.seed_ports(epoch);
+                let mut services = cx.routing.table.services().iter();
+                if services.any(|it| it.resets_more_than(None)) {
+                    self.pipeline.begin_resets(now);
+                }
                 self.announcer.begin(now);
             }
         }
@@ -292,6 +301,7 @@ impl Forwarder {
             parts,
             flows.switchover.poll_timeout(),
             routing.path_mtus.poll_timeout(),
+            self.pipeline.reset_scan.map(|it| it.due),
             affinity.poll_timeout(gate, &flows.connections),
         ]
         .into_iter()
@@ -306,6 +316,7 @@ impl Forwarder {
     pub fn handle_timeout(&mut self, now: Instant, out: &mut impl Sink) {
         self.announce(now, out);
         self.retry_switchover(now, out);
+        self.pipeline.ask_for_resets(now, out);
         let cx = self.pipeline.context();
         if cx.routing.may_solicit() {
             for (iface, nic) in cx.routing.ifaces.iter_mut() {

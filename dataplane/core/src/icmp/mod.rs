@@ -1,9 +1,10 @@
 //! Generates the ATM's own replies: ICMP echo replies, ICMP errors and TCP resets.
 
 mod reply;
-mod reset;
+pub(crate) mod reset;
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::ipv6;
 use model::Instant;
 
+use crate::conntrack::Flow;
 use crate::fragments::DatagramKey;
 use crate::fragments::part::FragmentInfo;
 use crate::frame::FrameInfo;
@@ -105,7 +107,7 @@ impl IcmpResponder {
         Ok(Verdict::Replied)
     }
 
-    /// Resets a client whose server is down, so that it reconnects. Not rate-limited.
+    /// Resets a client, so that it reconnects to another server. Not rate-limited.
     pub(crate) fn reset<S: Sink>(
         &mut self,
         routing: &mut Routing,
@@ -151,6 +153,21 @@ impl IcmpResponder {
         permit: &mut TxPermit<'_, S>,
     ) {
         reset::ask(packet, ports, number, hop, &mut self.identification, permit);
+    }
+
+    /// Makes the client of `flow` send a segment: it answers one outside its window with an ACK
+    /// (RFC 9293 §3.10.7.4). The caller limits the rate.
+    pub(crate) fn prompt<S: Sink>(
+        &mut self,
+        flow: Flow,
+        vip: IpAddr,
+        hop: L2Hop,
+        permit: &mut TxPermit<'_, S>,
+    ) {
+        let mut buffer = [0; reset::BARE_LEN_MAX];
+        if let Some(of_client) = reset::bare_reset(&mut buffer, (flow.client(), vip), flow, 0) {
+            self.ask(&of_client, (flow.vip_port(), flow.port()), 0, hop, permit);
+        }
     }
 
     /// Rejects a packet as a host would, with an RST (RFC 9293 §3.10.7.1) or with port unreachable

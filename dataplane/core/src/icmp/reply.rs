@@ -14,7 +14,7 @@ use crate::gate::TxPermit;
 use crate::neighbour::ifaces::L2Hop;
 
 /// The TTL of packets that the ATM originates (RFC 1700; RFC 8200 sets no default).
-const TTL: u8 = 64;
+pub(super) const TTL: u8 = 64;
 /// The maximum size of an ICMP error, which every IPv4 host accepts (RFC 1812 §4.3.2.3).
 const ERROR_LEN_MAX: usize = 576;
 /// The precedence "internetwork control" (RFC 1812 §4.3.2.5), or CS6 (RFC 2474 §4.2.2.2).

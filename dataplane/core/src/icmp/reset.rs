@@ -3,14 +3,16 @@
 //! The ATM does not track sequence numbers. The reset takes them from the segment that triggers it,
 //! so they are exactly what the client expects (RFC 5961 §3.2).
 
+use std::net::IpAddr;
 use std::ops::Deref;
 
 use dataplane_wire::ip::Ip;
-use dataplane_wire::ipv4;
 use dataplane_wire::tcp::{self, Tcp};
+use dataplane_wire::{ipv4, ipv6};
 
+use crate::conntrack::Flow;
 use crate::gate::TxPermit;
-use crate::icmp::reply::{ReplyHead, ReplyHeader};
+use crate::icmp::reply::{ReplyHead, ReplyHeader, TTL};
 use crate::neighbour::ifaces::L2Hop;
 use crate::{Malformed, Sink};
 
@@ -66,9 +68,68 @@ pub(crate) fn ask<B: Deref<Target = [u8]>, S: Sink>(
     send(packet, header, hop, identification, permit);
 }
 
-fn send<B: Deref<Target = [u8]>, S: Sink>(
+/// The length of a segment without options and data, over IPv6.
+pub(crate) const BARE_LEN_MAX: usize = ipv6::HEADER_LEN + tcp::MIN_HEADER_LEN;
+
+/// Builds the RST that the client of `flow` would send. `ends` are the client and the VIP.
+pub(crate) fn bare_reset(
+    buffer: &mut [u8; BARE_LEN_MAX],
+    ends: (IpAddr, IpAddr),
+    flow: Flow,
+    sequence: u32,
+) -> Option<Ip<&mut [u8]>> {
+    let len = u16::try_from(tcp::MIN_HEADER_LEN).ok()?;
+    let header_len = match ends {
+        (IpAddr::V4(source), IpAddr::V4(destination)) => {
+            let header = ipv4::Ipv4Header {
+                tos: 0,
+                total_len: u16::try_from(ipv4::MIN_HEADER_LEN).ok()? + len,
+                identification: 0,
+                dont_fragment: true,
+                ttl: TTL,
+                protocol: ipv4::TCP,
+                source,
+                destination,
+            };
+            buffer[..ipv4::MIN_HEADER_LEN].copy_from_slice(&header.bytes());
+            ipv4::MIN_HEADER_LEN
+        }
+        (IpAddr::V6(source), IpAddr::V6(destination)) => {
+            let header = ipv6::Ipv6Header {
+                traffic_class: 0,
+                payload_len: len,
+                next_header: ipv4::TCP,
+                hop_limit: TTL,
+                source,
+                destination,
+            };
+            buffer[..ipv6::HEADER_LEN].copy_from_slice(&header.bytes());
+            ipv6::HEADER_LEN
+        }
+        (IpAddr::V4(_) | IpAddr::V6(_), _) => return None,
+    };
+    let mut packet = Ip::parse_mut(&mut buffer[..header_len + tcp::MIN_HEADER_LEN]).ok()?;
+    let header = reply_header((flow.port(), flow.vip_port()), sequence, 0, tcp::RST);
+    let header = with_checksum(&packet, header);
+    packet.payload_mut().copy_from_slice(&header);
+    Some(packet)
+}
+
+/// Completes the header of a bare segment between the addresses of `packet`. The pseudo-header has
+/// the same sum in both directions (RFC 9293 §3.1).
+fn with_checksum<B: Deref<Target = [u8]>>(
     packet: &Ip<B>,
     mut header: [u8; tcp::MIN_HEADER_LEN],
+) -> [u8; tcp::MIN_HEADER_LEN] {
+    let len = u16::try_from(tcp::MIN_HEADER_LEN).unwrap_or(u16::MAX);
+    let checksum = packet.pseudo_header(len).bytes(&header).finish();
+    header[tcp::CHECKSUM_AT..tcp::CHECKSUM_AT + 2].copy_from_slice(&checksum.to_be_bytes());
+    header
+}
+
+fn send<B: Deref<Target = [u8]>, S: Sink>(
+    packet: &Ip<B>,
+    header: [u8; tcp::MIN_HEADER_LEN],
     hop: L2Hop,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
@@ -82,11 +143,7 @@ fn send<B: Deref<Target = [u8]>, S: Sink>(
         dont_fragment: true,
     };
     let mut head = ReplyHead::back(packet, fields, hop, identification);
-    // The pseudo-header has the same sum in both directions (RFC 9293 §3.1).
-    let len = u16::try_from(tcp::MIN_HEADER_LEN).unwrap_or(u16::MAX);
-    let checksum = packet.pseudo_header(len).bytes(&header).finish();
-    header[tcp::CHECKSUM_AT..tcp::CHECKSUM_AT + 2].copy_from_slice(&checksum.to_be_bytes());
-    head.push(&header);
+    head.push(&with_checksum(packet, header));
     permit.transmit(hop.iface, head.bytes(), &[]);
 }
 

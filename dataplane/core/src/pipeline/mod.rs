@@ -17,6 +17,7 @@ mod outbound;
 mod probes;
 mod relay;
 mod reports;
+mod resets;
 mod reverse;
 mod segment;
 pub(crate) mod server_sockets;
@@ -67,6 +68,7 @@ pub(crate) struct Pipeline {
     icmp: IcmpResponder,
     probes: Probes,
     pub(crate) relay: Relay,
+    pub(crate) reset_scan: Option<resets::ResetScan>,
     pub(crate) emitter: Emitter,
     pub(crate) labels: FlowLabels,
     pub(crate) counters: Counters,
@@ -82,6 +84,7 @@ impl Pipeline {
             icmp: IcmpResponder::new(),
             probes: Probes::new(),
             relay: Relay::new(),
+            reset_scan: None,
             emitter: Emitter::default(),
             labels: FlowLabels::default(),
             counters: Counters::default(),

@@ -123,9 +123,7 @@ impl Pipeline {
         let exclusive_id = target.id.filter(|_| !is_ecmp);
         if target.resets {
             self.labels.server = exclusive_id.is_none().then_some(target.binding.server);
-            return self
-                .icmp
-                .reset(&mut self.routing, packet, frame, now, permit);
+            return self.reset_both((flow, target.binding), frame, packet, now, permit);
         }
         let path = self.path_to_server(flow, target.binding);
         let path = path.as_ref().map_err(|reason| *reason)?;

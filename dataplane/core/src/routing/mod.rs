@@ -261,6 +261,18 @@ impl Routing {
         Some(self.ifaces.hop(peer))
     }
 
+    /// Returns the next hop for a packet from a VIP to a client that has not just sent one.
+    pub(crate) fn hop_to_client(
+        &mut self,
+        ends: (IpAddr, IpAddr),
+        is_local: bool,
+        now: Instant,
+    ) -> Option<L2Hop> {
+        let egress = self.egress_to_client(ends, is_local, now).ok()?;
+        let (mac, iface) = (egress.next_hop?, egress.iface);
+        Some(self.ifaces.hop(L2Peer { mac, iface }))
+    }
+
     /// Returns whether this ATM must forward a connection's replies but has no route for them.
     pub(crate) fn lacks_route_back(&self, flow: Flow, binding: Binding) -> bool {
         let server = self.table.server(binding.server);

@@ -1,8 +1,8 @@
 //! Slow start: raises the weight of a server that has rejoined a service, from 1 % to 100 %
 //! (ADR-0014).
 //!
-//! The ramp is not replicated. It still continues after a failover, because every ATM installs the
-//! same tables at about the same time.
+//! The replicated state has the time at which a server returned, so an ATM that has restarted since
+//! continues the ramp. Only the ramp after an ejection is this ATM's own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,8 @@ const STEP: u8 = 61;
 pub(crate) struct SlowStart {
     /// The value of `slow-start=`, or zero.
     duration: Duration,
-    begun: BTreeMap<ServerId, Instant>,
+    /// The end of each ramp. Its beginning may be before this host has booted.
+    ends: BTreeMap<ServerId, Instant>,
     draw: u8,
 }
 
@@ -36,37 +37,41 @@ impl SlowStart {
     ) {
         // A longer duration must not revive a ramp that has ended.
         self.expire(now);
-        self.duration = duration.unwrap_or_default();
-        self.begun.retain(|server, _| takes(*server));
+        let before = std::mem::replace(&mut self.duration, duration.unwrap_or_default());
+        self.ends.retain(|server, end| {
+            *end = (*end + self.duration).saturating_sub(before);
+            takes(*server) && now < *end
+        });
     }
 
-    /// Starts a server's ramp, if the service has `slow-start=`.
-    pub(crate) fn begin(&mut self, server: ServerId, now: Instant) {
-        if !self.duration.is_zero() {
-            self.begun.insert(server, now);
+    /// Starts a server's ramp `age` ago, unless a later one is running.
+    pub(crate) fn begin(&mut self, server: ServerId, age: Duration, now: Instant) {
+        if age < self.duration {
+            let end = self.ends.entry(server).or_insert(now);
+            *end = (*end).max(now + self.duration.saturating_sub(age));
         }
     }
 
     /// Removes the servers that have reached their full weight.
     pub(crate) fn expire(&mut self, now: Instant) {
-        self.begun
-            .retain(|_, begun| now.saturating_since(*begun) < self.duration);
+        self.ends.retain(|_, end| now < *end);
     }
 
     /// Returns the servers that have not reached their full weight.
     pub(crate) fn servers(&self, now: Instant) -> impl Iterator<Item = ServerId> {
-        let servers = self.begun.keys().copied();
+        let servers = self.ends.keys().copied();
         servers.filter(move |server| self.percent(*server, now) < FULL)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.begun.is_empty()
+        self.ends.is_empty()
     }
 
     /// Returns a server's current weight as a percentage of its full weight, in `1..=FULL`.
     pub(crate) fn percent(&self, server: ServerId, now: Instant) -> u8 {
-        let percent = self.begun.get(&server).and_then(|begun| {
-            let elapsed = now.saturating_since(*begun).as_millis();
+        let percent = self.ends.get(&server).and_then(|end| {
+            let left = end.saturating_since(now);
+            let elapsed = self.duration.saturating_sub(left).as_millis();
             let percent = (elapsed * u128::from(FULL)).checked_div(self.duration.as_millis())?;
             u8::try_from(percent).ok()
         });

@@ -102,6 +102,11 @@ impl ForwardingTable {
                 Some(service) => (entry.ports.clone(), index_networks(&service.allow)),
                 None => (entry.ports.clone(), index_networks(&[])),
             };
+            let slow_start = settings.and_then(|service| service.slow_start);
+            let ramping = rotation.share.iter().take_while(|_| slow_start.is_some());
+            let returned_ms = ramping
+                .filter_map(|(it, _)| Some((*it, state.availability().returned_ms(*it, id)?)))
+                .collect();
             services.push(VirtualService {
                 id,
                 vip: entry.vip,
@@ -121,7 +126,8 @@ impl ForwardingTable {
                 max_per_client: settings.and_then(|service| service.max_per_client),
                 allow,
                 former_allow: index_networks(&entry.former_allow),
-                slow_start: settings.and_then(|service| service.slow_start),
+                slow_start,
+                returned_ms,
                 idle_timeout: settings.and_then(|service| service.idle_timeout),
                 passive_checks: entry.protocol == Protocol::Tcp
                     && settings.is_some_and(|service| service.passive_checks),
@@ -219,6 +225,7 @@ impl ForwardingTable {
         Self {
             roles,
             applied_index: index,
+            unix_ms: 0,
             atms: atms.into_iter().collect(),
             snat_servers: snat_servers.into_iter().collect(),
             vip_ifaces: vip_ifaces.chain(gateway_ifaces).collect(),

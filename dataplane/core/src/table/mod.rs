@@ -98,6 +98,8 @@ pub struct ForwardingTable {
     /// The Raft log index from which this table was compiled. A table with a lower index than the
     /// installed one is ignored.
     pub applied_index: u64,
+    /// The time of day when the table is installed, in Unix milliseconds. Only slow start uses it.
+    pub unix_ms: u64,
     /// The addresses that the lease holder owns: the VIPs, the `Gateway` of NAT servers, and the
     /// source addresses of full NAT. A removed VIP stays while it has connections. Frames for other
     /// addresses are left to the host.
@@ -346,6 +348,8 @@ pub struct VirtualService {
     pub former_allow: NetworkSet,
     /// The time that a server takes to reach full weight after it rejoins `share`, if set.
     pub slow_start: Option<Duration>,
+    /// With `slow_start`, the Unix times at which the servers came into rotation, where known.
+    pub returned_ms: BTreeMap<ServerId, u64>,
     /// `timeout=`: the time without a packet after which a connection ends.
     pub idle_timeout: Option<Duration>,
     /// Set if servers are ejected when handshakes do not complete. Only TCP has handshakes.
@@ -358,7 +362,7 @@ pub struct VirtualService {
     pub offering: SharedList<ServerId>,
     /// The healthy servers in `offering`, regardless of their admin state.
     pub serving: SharedList<ServerId>,
-    /// The servers that are down and whose connections must be reset, sorted.
+    /// The servers whose connections must be reset, sorted.
     pub reset: SharedList<ServerId>,
     /// The server sets from which connections' hashed servers are chosen (ADR-0032). Empty if the
     /// service has no hash table.

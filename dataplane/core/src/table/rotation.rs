@@ -1,6 +1,7 @@
 //! Picks one of a service's servers, taking slow start and ejections into account.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use model::Instant;
 use model::ids::ServerId;
@@ -11,14 +12,26 @@ use crate::scheduler::{FULL, Picker};
 use crate::{DropReason, VirtualService};
 
 impl CompiledService {
-    /// Carries over the service's state from the previous table, if any.
-    pub(super) fn resume(mut self, new: &VirtualService, old: Option<&Self>, now: Instant) -> Self {
+    /// Carries over the service's state from the previous table, if any. `unix_ms` is the time of
+    /// day at `now`.
+    pub(super) fn resume(
+        mut self,
+        new: &VirtualService,
+        old: Option<&Self>,
+        unix_ms: u64,
+        now: Instant,
+    ) -> Self {
         let mut slow_start = old.map(|old| old.slow_start.clone()).unwrap_or_default();
         slow_start.configure(new.slow_start, |server| self.has_weight(server), now);
         if let Some(old) = old.filter(|old| new.slow_start.is_some() && !old.has_share_of(&self)) {
-            for server in self.weighted().filter(|server| !old.has_weight(*server)) {
-                slow_start.begin(server, now);
+            let entering = self.weighted().filter(|server| !old.has_weight(*server));
+            for server in entering.filter(|server| !new.returned_ms.contains_key(server)) {
+                slow_start.begin(server, Duration::ZERO, now);
             }
+        }
+        for (server, since_ms) in new.returned_ms.iter().filter(|it| self.has_weight(*it.0)) {
+            let age = Duration::from_millis(unix_ms.saturating_sub(*since_ms));
+            slow_start.begin(*server, age, now);
         }
         self.slow_start = slow_start;
         let observed = old.filter(|_| self.passive_checks);
@@ -63,8 +76,9 @@ impl CompiledService {
 
     /// Puts servers back into rotation once their ejection has expired.
     pub(crate) fn end_ejections(&mut self, now: Instant) {
-        self.outliers
-            .expire(now, |server| self.slow_start.begin(server, now));
+        self.outliers.expire(now, |server| {
+            self.slow_start.begin(server, Duration::ZERO, now)
+        });
     }
 
     /// Returns the scheduler to use for the most recent new connection.

@@ -722,6 +722,12 @@ impl CompiledService {
         self.reset.binary_search(&server).is_ok()
     }
 
+    /// Returns whether this service resets a server that it did not reset as `old`.
+    pub(crate) fn resets_more_than(&self, old: Option<&Self>) -> bool {
+        let is_new = |server: &ServerId| old.is_none_or(|old| !old.resets(*server));
+        self.reset.iter().any(is_new)
+    }
+
     /// Returns whether the server is in rotation, even with weight 0. Sticky clients and UDP flows
     /// stay on such a server.
     pub(crate) fn is_healthy(&self, server: ServerId) -> bool {
@@ -855,7 +861,7 @@ pub(super) fn compile_services(
                 outliers: Outliers::default(),
                 activity: old.map(|old| old.activity.clone()).unwrap_or_default(),
             };
-            compiled.resume(service, old, now)
+            compiled.resume(service, old, table.unix_ms, now)
         })
         .collect()
 }

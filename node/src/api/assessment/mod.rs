@@ -342,9 +342,11 @@ impl Problems {
                 ..
             } = service;
             let subject = format!("{name}@{vip}");
-            // If only one server is configured, assume that this is intentional. Report it only if
-            // that server is also an ATM (P13).
-            let had_more = service.servers_configured > 1 || *only_server == service.fallback;
+            // An operator who leaves a service one server means that. Report it only if another one
+            // has failed, or if that server is also an ATM (P13).
+            let expected = service
+                .servers_configured
+                .saturating_sub(service.servers_resting);
             if service.servers_accepting == 0 {
                 let text = match service.servers_up {
                     0 => format!("no server of {name} is up at {vip}"),
@@ -357,6 +359,16 @@ impl Problems {
                     ),
                 };
                 self.add(Kind::NoServer, "", &subject, text);
+            } else if !only_server.is_empty() && *only_server == service.fallback {
+                let (kind, state) = match expected {
+                    0 => (Kind::LastServer, "in rotation"),
+                    _ => (Kind::NoServer, "up"),
+                };
+                let text = format!(
+                    "no server of {name} is {state} at {vip}, so clients get the sorry server \
+                     {only_server}"
+                );
+                self.add(kind, only_server, &subject, text);
             } else if service.servers_up == 0 {
                 let text = format!(
                     "panic mode: every server of {name} fails its checks at {vip}, but the last \
@@ -373,10 +385,12 @@ impl Problems {
                     false => Kind::NoServer,
                 };
                 self.add(kind, "", &subject, text);
-            } else if service.single_writer && service.servers_up > 1 {
-                // A single primary is not a problem here, because a standby can be promoted.
+            } else if service.backups_waiting > 0
+                || (service.single_writer && service.servers_up > 1)
+            {
+                // A single server is not a problem here, because another one can take over.
                 continue;
-            } else if !only_server.is_empty() && (had_more || on_atms.contains(only_server)) {
+            } else if !only_server.is_empty() && (expected > 1 || on_atms.contains(only_server)) {
                 let text = format!("only {only_server} takes new connections of {name} at {vip}");
                 self.add(Kind::LastServer, only_server, &subject, text);
             }
@@ -481,9 +495,12 @@ fn voters(status: &GetStatusResponse) -> impl Iterator<Item = &AtmStatus> {
     status.atms.iter().filter(|atm| atm.role() != Role::Joining)
 }
 
-/// Returns the enabled services of a server. The others may be down for maintenance.
+/// Returns the enabled services of a server that have a weight. The others may well be stopped.
 fn in_rotation(server: &ServerStatus) -> impl Iterator<Item = &ServerServiceStatus> {
-    server.services.iter().filter(|it| it.mode == "enabled")
+    server
+        .services
+        .iter()
+        .filter(|it| it.mode == "enabled" && it.weight > 0)
 }
 
 fn lacks_bgp_session(atm: &AtmStatus) -> bool {
@@ -517,6 +534,9 @@ fn servers_on_atms(status: &GetStatusResponse) -> BTreeSet<&String> {
 fn summary(problems: &[Problem], context: Option<String>) -> String {
     let mut parts = Vec::new();
     for same in problems.chunk_by(|a, b| a.kind == b.kind) {
+        // Every ATM reports what its checks find on a server, such as an expired certificate.
+        let mut seen = BTreeSet::new();
+        let same = Vec::from_iter(same.iter().filter(|it| seen.insert(&it.text)));
         let texts = same.iter().take(SPELLED_OUT_MAX);
         parts.extend(texts.map(|problem| problem.text.clone()));
         if same.len() > SPELLED_OUT_MAX {

@@ -42,6 +42,7 @@ fn server(number: u32) -> ServerStatus {
             name: "web".into(),
             healthy: true,
             mode: "enabled".into(),
+            weight: 1,
             ..Default::default()
         }],
         ..Default::default()
@@ -384,11 +385,36 @@ fn the_last_server_is_a_warning_unless_the_configuration_has_no_other() {
     expect(Level::Ok, &[], single);
     expect(Level::Warning, &[Kind::LastServer], |status| {
         single(status);
-        web(status).fallback = "serv1".into();
-    });
-    expect(Level::Warning, &[Kind::LastServer], |status| {
-        single(status);
         status.servers[0].address = "10.0.0.2".into();
+    });
+}
+
+#[test]
+fn a_planned_drain_a_waiting_backup_and_a_stopped_spare_are_no_warning() {
+    expect(Level::Ok, &[], |status| {
+        leave_only(status, "serv1");
+        web(status).servers_resting = web(status).servers_configured - 1;
+    });
+    expect(Level::Ok, &[], |status| {
+        leave_only(status, "serv1");
+        web(status).backups_waiting = 1;
+    });
+    expect(Level::Ok, &[], |status| {
+        let spare = &mut status.servers[0].services[0];
+        (spare.healthy, spare.weight) = (false, 0);
+    });
+}
+
+#[test]
+fn only_the_sorry_page_is_critical_unless_the_servers_are_drained() {
+    let sorry = |status: &mut GetStatusResponse| {
+        leave_only(status, "serv1");
+        web(status).fallback = "serv1".into();
+    };
+    expect(Level::Critical, &[Kind::NoServer], sorry);
+    expect(Level::Warning, &[Kind::LastServer], |status| {
+        sorry(status);
+        web(status).servers_resting = web(status).servers_configured;
     });
 }
 
@@ -431,6 +457,18 @@ fn a_warning_of_any_topic_counts() {
         found.line(),
         "WARNING: the certificate of atm2 expires; atm1 is active (3 ATMs, 2 servers)"
     );
+}
+
+#[test]
+fn the_summary_says_once_what_all_atms_report() {
+    let warnings = ["atm1", "atm2", "atm3"].map(|host| Warning {
+        host: host.into(),
+        topic: "server-certificate-expired",
+        subject: "web on serv1".into(),
+        text: "it has expired".into(),
+    });
+    let expected = "WARNING: it has expired; atm1 is active (3 ATMs, 2 servers)";
+    assert_eq!(assess(&sound(), &warnings).line(), expected);
 }
 
 #[test]

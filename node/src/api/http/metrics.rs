@@ -213,7 +213,7 @@ impl Scrape {
                 let labels: Labels<'_> = &[("server", &server.name), ("service", &service.name)];
                 self.add("atm_server_up", labels, service.healthy);
                 self.add("atm_server_enabled", labels, service.mode == "enabled");
-                self.add("atm_server_weight", labels, service.weight);
+                self.push("atm_server_weight", labels, service.present_weight());
             }
         }
     }

@@ -40,7 +40,7 @@ impl Scrape {
         self.push(name, labels, time.as_secs_f64());
     }
 
-    fn push(&mut self, name: &'static str, labels: Labels<'_>, value: f64) {
+    pub(super) fn push(&mut self, name: &'static str, labels: Labels<'_>, value: f64) {
         let family = self.0.entry(name).or_insert_with(|| Family::new(labels));
         let mut key = Vec::with_capacity(labels.iter().map(|(_, it)| it.len() + 1).sum());
         for (_, text) in family.labels.iter().filter_map(|(_, at)| labels.get(*at)) {

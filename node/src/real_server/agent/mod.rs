@@ -8,6 +8,7 @@
 mod cache;
 mod client;
 mod load;
+mod relay;
 mod status;
 
 use std::collections::BTreeMap;
@@ -110,7 +111,11 @@ impl ServerAgent {
         }
         let (reports, _) = watch::channel(v1::FollowRequest::default());
         let (events, incoming) = mpsc::channel(EVENTS_MAX);
-        let (shown, view) = AgentView::channel();
+        let (shown, view) = AgentView::channel(relay::Relay {
+            host: Arc::clone(&host),
+            keyring: keyring.clone(),
+            port: settings.peer_listen.port(),
+        });
         let mut agent = AgentTask {
             shown,
             verdicts: BTreeMap::new(),

@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
+use super::relay::Relay;
 use crate::real_server::wire;
 
 /// One ATM's verdicts on this server.
@@ -41,14 +42,14 @@ pub(super) struct AgentState {
 }
 
 /// A read-only handle to the agent's state. As a gRPC service, it answers `GetStatus` of the Admin
-/// service, and refers the other calls to the ATMs.
+/// service, passes `ChangeOwnServer` on, and refers the other calls to the ATMs.
 #[derive(Clone)]
-pub(crate) struct AgentView(watch::Receiver<AgentState>);
+pub(crate) struct AgentView(watch::Receiver<AgentState>, Relay);
 
 impl AgentView {
-    pub(super) fn channel() -> (watch::Sender<AgentState>, Self) {
+    pub(super) fn channel(relay: Relay) -> (watch::Sender<AgentState>, Self) {
         let (sender, receiver) = watch::channel(AgentState::default());
-        (sender, Self(receiver))
+        (sender, Self(receiver, relay))
     }
 
     /// Describes the server in one line.
@@ -72,8 +73,8 @@ impl AgentView {
         let atms = state.plan.iter().flat_map(|plan| &plan.atms);
         let atms: Vec<&str> = atms.map(|(name, _)| name.as_str()).collect();
         Status::failed_precondition(format!(
-            "this host is a server and no ATM, so only `atmctl status` works here: run the command \
-             on {}, or use --endpoint",
+            "this host is a server and no ATM, so only `atmctl status` and `atmctl server self` \
+             work here: run the command on {}, or use --endpoint",
             atms.join(" or ")
         ))
     }
@@ -236,6 +237,14 @@ impl tower::Service<http::Request<Body>> for AgentView {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let view = self.clone();
         Box::pin(async move {
+            if request.uri().path().ends_with("/ChangeOwnServer") {
+                let codec = ProstCodec::<admin::ChangeOwnServerResponse, _>::default();
+                let change = service_fn(move |call: Request<admin::ChangeOwnServerRequest>| {
+                    let atms = Vec::from_iter(view.0.borrow().verdicts.keys().copied());
+                    view.1.clone().change_own_server(atms, call.into_inner())
+                });
+                return Ok(Grpc::new(codec).unary(change, request).await);
+            }
             if !request.uri().path().ends_with("/GetStatus") {
                 return Ok(view.refusal().into_http());
             }

@@ -1,6 +1,5 @@
 //! The configuration in effect, its history, and the IDs of its servers and services.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use crate::config::entries::{
 };
 use crate::config::offers::Offers;
 use crate::config::parts::Parts;
-use crate::connections::sticky::{StickyRule, StickyRules};
+use crate::connections::sticky::StickyRules;
 use crate::events::{EventKind, Events};
 use crate::ids::{ConfigNumber, ServerId, VirtualServiceId};
 
@@ -31,6 +30,8 @@ pub struct Catalog {
     /// The sticky settings of each virtual service. They are derived from the current configuration
     /// and are not stored in snapshots.
     pub(crate) sticky_rules: StickyRules,
+    /// See [`splits_masks`](Self::splits_masks). Once it is set, it stays.
+    pub(crate) splits_masks: bool,
 }
 
 impl Catalog {
@@ -61,9 +62,9 @@ impl Catalog {
         named.map(|(id, _)| *id).collect()
     }
 
-    /// Returns the service's fallback server, which is used when no other server is available.
-    pub fn fallback(&self, service: VirtualServiceId) -> Option<ServerId> {
-        self.server_group(service)?.fallback
+    /// Returns the service's sorry servers, which are used when no other server is available.
+    pub fn fallbacks(&self, service: VirtualServiceId) -> &[ServerId] {
+        self.server_group(service).map_or(&[], |it| &it.fallbacks)
     }
 
     /// Returns the services that a server offers, or is the fallback for, on any virtual host.
@@ -121,21 +122,6 @@ impl Catalog {
         }
     }
 
-    /// Builds the rules for the sticky services of the current configuration.
-    pub(crate) fn compile_sticky_rules(&self) -> StickyRules {
-        let mut rules = BTreeMap::new();
-        for group in self.server_groups() {
-            let servers: LazyCell<Arc<BTreeSet<ServerId>>, _> =
-                LazyCell::new(|| Arc::new(group.weights.iter().map(|it| it.0).collect()));
-            for id in &group.services {
-                if let Some(service) = self.settings(*id).filter(|it| it.sticky) {
-                    rules.insert(*id, StickyRule::new(service, Arc::clone(&*servers)));
-                }
-            }
-        }
-        StickyRules::new(rules)
-    }
-
     pub(crate) fn server_name(&self, server: ServerId) -> &str {
         self.servers.get(&server).map_or("", |known| &known.name)
     }
@@ -154,6 +140,7 @@ impl Catalog {
             services: Arc::clone(&self.services),
             offers: Arc::clone(&self.offers),
             sticky_rules: self.sticky_rules.clone(),
+            splits_masks: self.splits_masks,
             ..Self::default()
         }
     }

@@ -40,9 +40,11 @@ pub struct ServerGroup {
     pub name: String,
     /// The servers in the pools, with their weights, in file order.
     pub weights: Vec<(ServerId, u16)>,
-    /// The server that is used when no other is available.
-    pub fallback: Option<ServerId>,
-    /// The servers of `weights` and `fallback`, sorted.
+    /// The servers of `weights` that only stand in for the others, in file order.
+    pub backups: Vec<ServerId>,
+    /// The sorry servers, in file order.
+    pub fallbacks: Vec<ServerId>,
+    /// The servers of `weights` and `fallbacks`, sorted.
     pub servers: SharedList<ServerId>,
     /// The virtual services, sorted. There is at least one.
     pub services: Vec<VirtualServiceId>,
@@ -99,6 +101,20 @@ pub(crate) fn pool_offers(config: &Config) -> PoolOffers<'_> {
     pools
 }
 
+/// Returns the names of the backup servers, by pool and service name, in file order.
+fn pool_backups(config: &Config) -> BTreeMap<(&str, &str), Vec<&String>> {
+    let mut backups = BTreeMap::<_, Vec<_>>::new();
+    for pool in &config.server_pools {
+        for added in pool.servers.iter().filter(|it| it.is_backup) {
+            for offer in &added.offers {
+                let key = (pool.name.as_str(), offer.service.as_str());
+                backups.entry(key).or_default().push(&added.server);
+            }
+        }
+    }
+    backups
+}
+
 /// Returns the position of each entry of `config.services`, by its name.
 pub(crate) fn service_positions(config: &Config) -> BTreeMap<&str, usize> {
     let names = config.services.iter().map(|service| service.name.as_str());
@@ -131,6 +147,8 @@ impl Offers {
         offers.add_servers(config, &ids);
         offers.add_lines(servers, &ids);
         let (pools, positions) = (pool_offers(config), service_positions(config));
+        let all_backups = pool_backups(config);
+        let id_of = |name: &String| ids.get(name.as_str()).copied();
         for (key, members) in offers.add_services(config, &pools, &positions, services) {
             let Some(service) = positions.get(key.name).map(|at| &config.services[*at]) else {
                 continue;
@@ -145,9 +163,12 @@ impl Offers {
             let listed = listed.flatten();
             let listed = listed.filter_map(|(name, weight)| Some((*ids.get(name)?, *weight)));
             let weights = merged(listed.filter(|(id, _)| servers.get(id).is_some_and(can_serve)));
-            let fallback = service.fallback.as_deref();
-            let fallback = fallback.and_then(|name| ids.get(name).copied());
-            let all: BTreeSet<ServerId> = weights.iter().map(|it| it.0).chain(fallback).collect();
+            let backups = key.pools.iter();
+            let backups = backups.filter_map(|pool| all_backups.get(&(pool.as_str(), key.name)));
+            let backups = Vec::from_iter(backups.flatten().copied().filter_map(id_of));
+            let fallbacks = Vec::from_iter(service.fallbacks.iter().filter_map(id_of));
+            let all = BTreeSet::from_iter(weights.iter().map(|it| &it.0).chain(&fallbacks));
+            let servers = all.into_iter().copied().collect();
             let entries = members.iter().filter_map(|id| services.get(id));
             let is_selective = members.iter().all(|id| match offers.settings(*id) {
                 Some(Settings::Pooled { host, service }) => {
@@ -159,8 +180,9 @@ impl Offers {
                 is_selective,
                 name: key.name.to_owned(),
                 weights,
-                fallback,
-                servers: all.into_iter().collect(),
+                backups,
+                fallbacks,
+                servers,
                 vips: entries.map(|entry| entry.vip).collect(),
                 services: members,
                 is_checked_at_vips: config.is_checked_at_vips(service),

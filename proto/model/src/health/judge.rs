@@ -158,6 +158,8 @@ pub struct Judge {
     /// The time of each ATM's last report.
     reported: BTreeMap<NodeId, Instant>,
     atms: BTreeMap<NodeId, BTreeMap<CheckTarget, CheckObservation>>,
+    /// The targets that await a verdict, each with the time before which results do not count.
+    pending: BTreeMap<CheckTarget, Instant>,
 }
 
 /// The conclusions that [`Judge::judge`] draws from the reports.
@@ -181,6 +183,15 @@ impl Judge {
             began: now,
             reported: BTreeMap::new(),
             atms: BTreeMap::new(),
+            pending: BTreeMap::new(),
+        }
+    }
+
+    /// Sets the targets that await a verdict. The results that a new one has so far do not count.
+    pub fn set_pending(&mut self, pending: &BTreeSet<CheckTarget>, now: Instant) {
+        self.pending.retain(|target, _| pending.contains(target));
+        for target in pending {
+            self.pending.entry(target.clone()).or_insert(now);
         }
     }
 
@@ -234,9 +245,11 @@ impl Judge {
                     } else {
                         1
                     };
-                    targets.get(*target).is_some_and(|fresh_for| {
-                        now <= check.at + *fresh_for * factor + 2 * REPORT_INTERVAL
-                    })
+                    let is_outdated = self.pending.get(*target).is_some_and(|it| check.at < *it);
+                    !is_outdated
+                        && targets.get(*target).is_some_and(|fresh_for| {
+                            now <= check.at + *fresh_for * factor + 2 * REPORT_INTERVAL
+                        })
                 });
                 (*atm, fresh.collect())
             })
@@ -466,6 +479,18 @@ mod tests {
                 judge.receive(NodeId(atm), reports(text, age), at(seconds));
             }
             assert_eq!(summarize(&judge, 3, at(seconds)).0, verdicts);
+        }
+    }
+
+    #[test]
+    fn a_result_from_before_a_server_was_enabled_does_not_count() {
+        let mut judge = Judge::new(NodeId(1), at(0));
+        judge.set_pending(&[target(1)].into(), at(2));
+        for (age, verdicts) in [(2, ".++"), (0, "+++")] {
+            for atm in [1, 2] {
+                judge.receive(NodeId(atm), reports("+++", Duration::from_secs(age)), at(3));
+            }
+            assert_eq!(summarize(&judge, 2, at(3)).0, verdicts);
         }
     }
 

@@ -3,9 +3,10 @@
 //!
 //! A *check target* is either a server or one of its services at one VIP. A server is checked by
 //! ping, and its target has the empty service name [`HOST`]. A target without a verdict counts as
-//! up, but a new server gets clients only after its first verdict (`pending.rs`). [`judge`] derives
-//! verdicts from the ATMs' reports, which are not replicated.
+//! up, but a new or enabled server gets clients only after a new verdict (`pending.rs`). [`judge`]
+//! derives verdicts from the ATMs' reports, which are not replicated.
 
+mod canary;
 pub mod judge;
 mod overrides;
 mod panic_mode;
@@ -13,7 +14,11 @@ mod pending;
 pub mod role_votes;
 mod rotation;
 mod scripts;
+mod service_checks;
+mod slow_start;
+mod sticky_groups;
 mod targets;
+mod tiers;
 mod verdicts;
 mod writers;
 
@@ -21,10 +26,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 pub use crate::events::{ClusterEvent, EVENTS_MAX, EventKind, Events, TEXT_BYTES_MAX};
-pub use overrides::{AdminState, Mode, Override, OverrideKey};
+pub use overrides::{AdminState, Deadline, Mode, Override, OverrideKey};
+pub use panic_mode::Failure;
 pub use rotation::Rotation;
 pub use scripts::{Begun, RUNS_MAX, ScriptRun, ScriptStep};
-pub use targets::{Check, CheckPlan, CheckSpec};
+pub use targets::{AddedCheck, Check, CheckPlan, CheckSpec};
 pub use verdicts::HealthVerdict;
 pub use writers::Role;
 pub(crate) use writers::{RoleEntry, Standing};
@@ -78,8 +84,12 @@ pub struct Health {
     pub(crate) down: BTreeSet<CheckTarget>,
     /// Details for the targets that are down. Old snapshots may lack an entry.
     pub(crate) outages: BTreeMap<CheckTarget, Outage>,
-    /// The targets of new servers that have not had a verdict yet.
+    /// The targets of new or enabled servers that have not had a verdict since.
     pub(crate) pending: BTreeSet<CheckTarget>,
+    /// Those of `pending` whose servers keep their sticky clients meanwhile, as during their drain.
+    pub(crate) pending_sticky: BTreeSet<CheckTarget>,
+    /// The Unix time in milliseconds at which a target last came into rotation, for `slow-start=`.
+    pub(crate) returned: BTreeMap<CheckTarget, u64>,
     /// The admin states that operators have set.
     pub(crate) overrides: BTreeMap<OverrideKey, Override>,
     pub(crate) events: Events,
@@ -112,6 +122,8 @@ impl Health {
                 .map(|(target, it)| (target.clone(), it.clone()))
                 .collect(),
             pending: self.pending.clone(),
+            pending_sticky: self.pending_sticky.clone(),
+            returned: self.returned.clone(),
             overrides: self.overrides.clone(),
             roles: self.roles.clone(),
             ..Self::default()

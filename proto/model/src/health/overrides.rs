@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{EventKind, HOST, Health};
+use super::{Availability, EventKind, HOST, Health};
 use crate::config::catalog::Catalog;
+use crate::ids::{ServerId, VirtualServiceId};
 use crate::response::{Refusal, Response};
 
 /// The server, and optionally the service, that an admin state applies to.
@@ -46,13 +47,24 @@ impl Mode {
     }
 }
 
+/// The end of a drain, after which the remaining connections are reset. It needs format level 3.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deadline {
+    /// The Unix time in milliseconds at which the active ATM proposes [`AdminState::EndDrain`].
+    At(u64),
+    Passed,
+}
+
 /// The stored admin state of a server or service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Override {
     /// The mode override. `None` inherits the server's mode, which defaults to enabled.
     pub mode: Option<Mode>,
+    pub deadline: Option<Deadline>,
     /// The weight to use instead of the configured one.
     pub weight: Option<u16>,
+    /// True if `weight` is a percentage of the service. It needs format level 3.
+    pub is_percent: bool,
     /// The author of the change, with an optional comment.
     pub by: String,
     /// The time of the change, in Unix milliseconds.
@@ -69,15 +81,34 @@ pub enum AdminState {
         /// True if sticky clients stay with the server.
         sticky: bool,
     },
+    /// A drain with a [`Deadline`].
+    DrainUntil { sticky: bool, until_ms: u64 },
+    /// Marks the deadline as passed, if it is due. An operator may have changed it meanwhile.
+    EndDrain,
     /// Stops all new connections.
     Disable,
     /// Sets the weight. `None` restores the configured weight.
     Weight(Option<u16>),
+    /// Gives the server this percentage of the new connections, from 1 to 99.
+    Percent(u16),
 }
 
 impl AdminState {
-    fn describe(self) -> String {
+    /// Returns true if the change leaves the mode alone.
+    #[must_use]
+    pub const fn is_weight(self) -> bool {
+        matches!(self, Self::Weight(_) | Self::Percent(_))
+    }
+
+    fn describe(self, at_ms: u64) -> String {
         match self {
+            Self::DrainUntil { sticky, until_ms } => {
+                let drain = Self::Drain { sticky }.describe(at_ms);
+                let seconds = until_ms.saturating_sub(at_ms).div_ceil(1000);
+                format!("{drain}, reset in {seconds} s")
+            }
+            Self::EndDrain => "reset at the deadline".to_owned(),
+            Self::Percent(percent) => format!("weight {percent}%"),
             Self::Enable => "enable".to_owned(),
             Self::Drain { sticky: true } => "drain, sticky clients stay".to_owned(),
             Self::Drain { sticky: false } => "drain, sticky clients move".to_owned(),
@@ -88,26 +119,63 @@ impl AdminState {
     }
 }
 
+impl Availability<'_> {
+    /// Returns the servers of a virtual service whose drain has passed its deadline.
+    pub(super) fn past_deadline(self, service: VirtualServiceId) -> Vec<ServerId> {
+        let has_passed = |it: &Override| it.deadline == Some(Deadline::Passed);
+        if !self.health.overrides.values().any(has_passed) {
+            return Vec::new();
+        }
+        let name = self.catalog.offered_as(service);
+        let mut servers = self.catalog.offering(service);
+        servers.retain(|server| {
+            let lines = self.catalog.lines_of(*server).iter().map(String::as_str);
+            let mut names = lines.chain([self.catalog.server_name(*server)]);
+            names.any(|it| self.health.overrides_of(it, name).any(has_passed))
+                && self.admin_state(*server, name).0 != Mode::Enabled
+        });
+        servers
+    }
+}
+
 impl Health {
+    /// Returns the admin states that apply to a server's service, the more specific one first.
+    pub(super) fn overrides_of(
+        &self,
+        server: &str,
+        service: &str,
+    ) -> impl Iterator<Item = &Override> + Clone + use<'_> {
+        let both = [service, HOST].map(|service| {
+            self.overrides.get(&OverrideKey {
+                server: server.to_owned(),
+                service: service.to_owned(),
+            })
+        });
+        both.into_iter().flatten()
+    }
+
     /// Returns the effective mode of a server's service, and the weight if an operator has set one.
     #[must_use]
     pub fn admin_state(&self, server: &str, service: &str) -> (Mode, Option<u16>) {
         if self.overrides.is_empty() {
             return (Mode::Enabled, None);
         }
-        let lookup = |service: &str| {
-            self.overrides.get(&OverrideKey {
-                server: server.to_owned(),
-                service: service.to_owned(),
-            })
-        };
-        let both = [lookup(service), lookup(HOST)];
-        let mut found = both.iter().flatten();
+        let mut found = self.overrides_of(server, service);
         let mode = found.clone().find_map(|entry| entry.mode);
         (
             mode.unwrap_or(Mode::Enabled),
             found.find_map(|entry| entry.weight),
         )
+    }
+
+    /// Returns the deadlines that have not passed, in Unix milliseconds.
+    pub fn deadlines(&self) -> impl Iterator<Item = (&OverrideKey, u64)> {
+        self.overrides
+            .iter()
+            .filter_map(|(key, it)| match it.deadline? {
+                Deadline::At(until_ms) => Some((key, until_ms)),
+                Deadline::Passed => None,
+            })
     }
 
     pub(crate) fn set_admin_state(
@@ -124,18 +192,30 @@ impl Health {
                 service => format!("{} with service {service}", key.server),
             }));
         }
+        let is_due = |(it, until_ms): (&OverrideKey, u64)| *it == key && until_ms <= at_ms;
+        if action == AdminState::EndDrain && !self.deadlines().any(is_due) {
+            return Ok(Response::Changed(false));
+        }
         let before = self.overrides.clone();
         if key.service == HOST {
             // A command for the whole server undoes the contrary ones for its single services.
             let own = self.overrides.iter_mut();
             for (_, present) in own.filter(|(it, _)| it.server == key.server && it.service != HOST)
             {
+                let is_enabled = present.mode == Some(Mode::Enabled);
                 match action {
-                    AdminState::Weight(_) => present.weight = None,
-                    AdminState::Drain { sticky: true } if present.mode != Some(Mode::Enabled) => {}
-                    AdminState::Drain { .. } | AdminState::Disable | AdminState::Enable => {
-                        present.mode = None
+                    AdminState::Weight(_) | AdminState::Percent(_) => {
+                        (present.weight, present.is_percent) = (None, false);
                     }
+                    AdminState::Drain { sticky: true }
+                    | AdminState::DrainUntil { sticky: true, .. }
+                        if !is_enabled => {}
+                    AdminState::EndDrain if is_enabled || present.mode == Some(Mode::Disabled) => {}
+                    AdminState::Drain { .. }
+                    | AdminState::DrainUntil { .. }
+                    | AdminState::EndDrain
+                    | AdminState::Disable
+                    | AdminState::Enable => (present.mode, present.deadline) = (None, None),
                 }
             }
         }
@@ -148,12 +228,25 @@ impl Health {
             .get(&of_server)
             .is_some_and(|present| present.mode.is_some() && key.service != HOST);
         let present = self.overrides.entry(key.clone()).or_default();
-        match action {
-            AdminState::Enable => present.mode = exception.then_some(Mode::Enabled),
-            AdminState::Drain { sticky } => present.mode = Some(Mode::Draining { sticky }),
-            AdminState::Disable => present.mode = Some(Mode::Disabled),
-            AdminState::Weight(weight) => present.weight = weight,
-        }
+        let (mode, deadline) = (present.mode, present.deadline);
+        let draining = |sticky| Some(Mode::Draining { sticky });
+        (present.mode, present.deadline) = match action {
+            AdminState::Enable => (exception.then_some(Mode::Enabled), None),
+            AdminState::Drain { sticky } => (draining(sticky), None),
+            AdminState::DrainUntil { sticky, until_ms } => {
+                (draining(sticky), Some(Deadline::At(until_ms)))
+            }
+            AdminState::EndDrain => (draining(false), Some(Deadline::Passed)),
+            AdminState::Disable => (Some(Mode::Disabled), None),
+            AdminState::Weight(weight) => {
+                (present.weight, present.is_percent) = (weight, false);
+                (mode, deadline)
+            }
+            AdminState::Percent(percent) => {
+                (present.weight, present.is_percent) = (Some(percent), true);
+                (mode, deadline)
+            }
+        };
         if self.overrides.get(&key) != before.get(&key)
             && let Some(present) = self.overrides.get_mut(&key)
         {
@@ -164,7 +257,7 @@ impl Health {
             .retain(|_, present| present.mode.is_some() || present.weight.is_some());
         let changed = self.overrides != before;
         if changed {
-            let text = format!("{}, by {by}", action.describe());
+            let text = format!("{}, by {by}", action.describe(at_ms));
             let target = (key.server.as_str(), key.service.as_str());
             self.events
                 .add(at_ms, EventKind::AdminStateSet, target, text);
@@ -189,7 +282,7 @@ impl Health {
     pub(crate) fn drop_drained_weights(&mut self, catalog: &Catalog) {
         self.overrides.retain(|key, present| {
             if present.weight > Some(0) && catalog.is_drained_by_part(&key.server) {
-                present.weight = None;
+                (present.weight, present.is_percent) = (None, false);
                 let target = (key.server.as_str(), key.service.as_str());
                 let text = "its part has drained it, which resets its weight".to_owned();
                 self.events
@@ -230,9 +323,10 @@ impl Catalog {
                 .filter(|added| added.server == key.server)
                 .flat_map(|added| &added.offers);
             offers.any(|offer| offer.service == service)
-                || config.services.iter().any(|known| {
-                    known.name == service && known.fallback.as_deref() == Some(&key.server)
-                })
+                || config
+                    .services
+                    .iter()
+                    .any(|known| known.name == service && known.fallbacks.contains(&key.server))
         };
         known && (key.service == HOST || offers(&key.service))
     }

@@ -1,7 +1,7 @@
-//! Keeps the last servers of a service in rotation although they fail their checks, as Envoy's
-//! panic mode does (ADR-0014).
+//! Keeps the last servers of a service in rotation if their checks could not ask them (ADR-0014).
 //!
-//! Invariant: only the rotation is affected. The servers are down, with their events and scripts.
+//! Invariant: an answer is believed, so a server that has replied "no" is never kept. Only the
+//! rotation is affected. The servers are down, with their events and scripts.
 
 use std::collections::BTreeSet;
 
@@ -14,22 +14,35 @@ use crate::ids::VirtualServiceId;
 /// round replaces it.
 const RECENT_MS: u128 = 60_000;
 
+/// The way in which the active ATM's latest check of a target has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The server was asked, and gave a wrong answer or none.
+    Asked,
+    /// The server has refused the check's own login, or the check's program could not be started.
+    OfCheck,
+    /// The check could not connect, and got no reply.
+    Unreachable,
+    /// The check's connection was refused.
+    Refused,
+}
+
 impl Availability<'_> {
     /// Completes new `verdicts` so that they leave no service without a server while `works` says
     /// that its clients get through. Also releases the servers that need not be kept any longer.
     ///
-    /// The second argument of `works` is true if the service is in panic mode already. `at_ms` is
-    /// the Unix time of the verdicts. The checks of the `unreachable` targets could not even
-    /// connect. The result needs format level 2.
+    /// The second argument of `works` is true if it is enough that nothing speaks against that.
+    /// `at_ms` is the Unix time of the verdicts. `failure` returns `None` for a target that this
+    /// ATM has not seen fail. The result needs format level 2.
     pub fn keep_last_servers(
         self,
         verdicts: &mut Vec<HealthVerdict>,
         at_ms: u64,
-        unreachable: &BTreeSet<CheckTarget>,
+        failure: impl Fn(&CheckTarget) -> Option<Failure>,
         works: impl Fn(VirtualServiceId, bool) -> bool,
     ) {
         let mut kept = BTreeSet::from_iter(self.health.kept().map(|(target, _)| target.clone()));
-        let mut wanted = self.choose_kept(verdicts, &kept, at_ms, unreachable, works);
+        let mut wanted = self.choose_kept(verdicts, &kept, at_ms, failure, works);
         for verdict in &mut *verdicts {
             verdict.is_kept = wanted.remove(&verdict.target);
             kept.remove(&verdict.target);
@@ -53,7 +66,7 @@ impl Availability<'_> {
         verdicts: &[HealthVerdict],
         kept: &BTreeSet<CheckTarget>,
         at_ms: u64,
-        unreachable: &BTreeSet<CheckTarget>,
+        failure: impl Fn(&CheckTarget) -> Option<Failure>,
         works: impl Fn(VirtualServiceId, bool) -> bool,
     ) -> BTreeSet<CheckTarget> {
         let failed = verdicts
@@ -83,30 +96,37 @@ impl Availability<'_> {
                 .iter()
                 .filter(|it| it.service == name && it.vip.is_none_or(|vip| vip == entry.vip));
             let failing = Vec::from_iter(of_service.filter(|it| new.offering.contains(&it.server)));
+            let is_last = |target: &&CheckTarget| {
+                let outage = self.health.outages.get(*target);
+                outage.is_none_or(|it| it.is_kept || self.is_recent(target, it, at_ms))
+            };
+            let last = Vec::from_iter(failing.iter().copied().filter(is_last));
+            // A firewall that bans the ATMs refuses them at the clients' port. A port that only the
+            // check uses may be closed on purpose.
+            let settings = self.catalog.settings(id);
+            let has_one_port =
+                settings.is_some_and(|it| it.check_port.is_none() && it.checks.is_empty());
+            let is_shut_out = |target: &&CheckTarget| match failure(target) {
+                None => kept.contains(*target),
+                Some(Failure::Unreachable) => true,
+                Some(Failure::Refused) => has_one_port,
+                Some(Failure::Asked | Failure::OfCheck) => false,
+            };
             let has_begun = failing.iter().any(|it| kept.contains(it));
-            let panics = old.share.iter().any(|it| it.1 > 0)
+            let may_begin = old.share.iter().any(|it| it.1 > 0)
                 && new.share.iter().all(|it| it.1 == 0)
-                && self.may_panic(id)
-                && works(id, has_begun);
-            let last = Vec::from_iter(failing.iter().copied().filter(|target| {
-                panics
-                    && self
-                        .health
-                        .outages
-                        .get(target)
-                        .is_none_or(|it| it.is_kept || self.is_recent(target, it, at_ms))
-            }));
-            // A check that only one server has passed may be there to select a primary.
-            if !panics || (!has_begun && last.len() == 1 && failing.len() > 1) {
-                unwanted.extend(failing);
-                continue;
-            }
-            // If no server accepts the checks, they may all have banned the ATMs.
-            let are_all = last.iter().all(|it| unreachable.contains(it));
-            wanted.extend(
-                last.into_iter()
-                    .filter(|it| are_all || !unreachable.contains(it)),
-            );
+                && self.may_panic(id);
+            // Beside a server that the check does reach, one that it does not is simply dead.
+            let are_shut_out = may_begin && last.iter().all(is_shut_out) && works(id, has_begun);
+            let is_unasked = |target: &&CheckTarget| match failure(target) {
+                _ if are_shut_out => true,
+                None => kept.contains(*target),
+                Some(found) => found == Failure::OfCheck,
+            };
+            let unasked = last.iter().copied().filter(is_unasked);
+            let unasked = BTreeSet::from_iter(unasked.filter(|_| may_begin && works(id, true)));
+            unwanted.extend(failing.into_iter().filter(|it| !unasked.contains(it)));
+            wanted.extend(unasked);
         }
         // Two pools may share the check of a server's own address.
         wanted.difference(&unwanted).copied().cloned().collect()
@@ -163,9 +183,21 @@ mod tests {
         state
     }
 
+    /// Like [`judge_by`], for checks that cannot connect.
+    fn judge(state: &mut State, at: u64, results: &[(u16, bool)], works: bool) -> Vec<u16> {
+        judge_by(state, at, results, works, [Some(Failure::Unreachable); 4])
+    }
+
     /// Applies a verdict for each server number at second `at`, and returns the servers in
     /// rotation.
-    fn judge(state: &mut State, at: u64, results: &[(u16, bool)], works: bool) -> Vec<u16> {
+    fn judge_by(
+        state: &mut State,
+        at: u64,
+        results: &[(u16, bool)],
+        works: bool,
+        failures: [Option<Failure>; 4],
+    ) -> Vec<u16> {
+        let failure = |target: &CheckTarget| failures[usize::from(target.server.0) - 1];
         let mut verdicts = Vec::from_iter(results.iter().map(|&(server, healthy)| HealthVerdict {
             target: CheckTarget::new(ServerId(server), "web"),
             healthy,
@@ -175,7 +207,7 @@ mod tests {
         let (epoch, at_ms) = (Epoch(1), at * 1000);
         state
             .availability()
-            .keep_last_servers(&mut verdicts, at_ms, &[].into(), |_, _| works);
+            .keep_last_servers(&mut verdicts, at_ms, failure, |_, _| works);
         crate::testing::apply(
             state,
             Control::Verdicts {
@@ -197,8 +229,7 @@ mod tests {
         let mut state = farm("");
         assert_eq!(judge(&mut state, 0, &[(1, false)], true), [2, 3]);
         assert_eq!(judge(&mut state, 100, &[(2, false)], true), [3]);
-        // A server that was long the only one to pass may be a demoted primary.
-        assert_eq!(judge(&mut state.clone(), 900, &[(3, false)], true), [0; 0]);
+        assert_eq!(judge(&mut state.clone(), 900, &[(3, false)], true), [3]);
         assert_eq!(judge(&mut state, 101, &[(3, false)], true), [2, 3]);
         assert_eq!(judge(&mut state, 900, &[], true), [2, 3]);
         assert_eq!(judge(&mut state.clone(), 901, &[(2, true)], true), [2]);
@@ -207,19 +238,32 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_server_is_not_kept_beside_one_that_answers() {
+    fn only_a_server_that_the_check_could_not_ask_is_kept() {
+        use Failure::{Asked, OfCheck, Refused, Unreachable};
+        let all = [(1, false), (2, false), (3, false)];
+        for (options, [a, b, c], expected) in [
+            ("", [Asked; 3], &[][..]),
+            ("", [OfCheck; 3], &[1, 2, 3]),
+            ("", [Refused, Refused, Unreachable], &[1, 2, 3]),
+            ("", [OfCheck, Asked, Unreachable], &[1]),
+            ("", [Asked, Unreachable, Refused], &[]),
+            ("check-port=9200", [Refused; 3], &[]),
+            ("check-port=9200", [Unreachable; 3], &[1, 2, 3]),
+        ] {
+            let failures = [Some(a), Some(b), Some(c), None];
+            let kept = judge_by(&mut farm(options), 0, &all, true, failures);
+            assert_eq!(kept, expected, "{options} {failures:?}");
+        }
+    }
+
+    #[test]
+    fn a_kept_server_stays_until_it_answers() {
         let mut state = farm("");
         judge(&mut state, 0, &[(1, false), (2, false), (3, false)], true);
-        for (dead, released) in [(2, 2), (3, 0)] {
-            let unreachable = (1..=dead)
-                .map(|it| CheckTarget::new(ServerId(it), "web"))
-                .collect();
-            let mut verdicts = Vec::new();
-            state
-                .availability()
-                .keep_last_servers(&mut verdicts, 0, &unreachable, |_, _| true);
-            assert_eq!(verdicts.iter().filter(|it| !it.is_kept).count(), released);
-        }
+        // An ATM that has just started has no results.
+        assert_eq!(judge_by(&mut state, 1, &[], true, [None; 4]), [1, 2, 3]);
+        let asked = [Some(Failure::Asked); 4];
+        assert_eq!(judge_by(&mut state, 2, &[], true, asked), [0; 0]);
     }
 
     #[test]

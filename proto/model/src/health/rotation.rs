@@ -15,8 +15,8 @@ pub struct Rotation {
     pub share: SharedList<(ServerId, u16)>,
     pub offering: SharedList<ServerId>,
     pub healthy_servers: SharedList<ServerId>,
-    /// Also leaves out a server that gets no clients until its first verdict. It may have been
-    /// removed and added again, and its old records must not bring it new connections.
+    /// Also leaves out a server that gets no clients until its next verdict. Its old records must
+    /// not bring it new connections.
     pub serving: SharedList<ServerId>,
     pub reset: SharedList<ServerId>,
 }
@@ -35,7 +35,8 @@ impl<'a> Availability<'a> {
             };
             let pooled = self.catalog.pooled(*id);
             let own = pooled.map(|it| (&it.preferred, it.service.on_down == conf::OnDown::Reset));
-            let rotation = known.entry((group, special.get(&entry.vip).copied(), own));
+            let sticky = Some(self.catalog.sticky_rules.group(*id)).filter(|it| it.len() > 1);
+            let rotation = known.entry((group, special.get(&entry.vip).copied(), own, sticky));
             let rotation = rotation.or_insert_with(|| self.rotation(*id));
             (*id, entry, rotation.clone())
         })

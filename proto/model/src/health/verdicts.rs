@@ -6,10 +6,11 @@ use std::net::IpAddr;
 
 use conf::{OnDown, PooledService};
 
-use super::{Availability, CheckTarget, EventKind, HOST, Health, Mode, Outage};
+use super::{Availability, CheckTarget, EventKind, HOST, Health, Mode, Outage, canary};
 use crate::config::catalog::Catalog;
 use crate::events::bounded;
 use crate::ids::{ServerId, VirtualServiceId};
+use crate::level::Level;
 use crate::response::{Refusal, Response};
 
 /// Identifies a virtual service for looking up its checks and admin states.
@@ -130,24 +131,40 @@ impl<'a> Availability<'a> {
                     .all(is_kept))
     }
 
-    /// Returns the servers that get new connections of a virtual service, with their weights, in
-    /// configuration order. A server with weight 0 gets only its sticky clients.
+    /// Returns the [`share`](Self::share) of a virtual service regardless of its sticky group.
     ///
-    /// A new server that awaits its first verdict is left out, unless no other can take clients.
-    pub fn share(self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
+    /// A server that awaits a verdict gets no new clients, unless no other can take them.
+    pub(super) fn own_share(self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
         let Some(entry) = self.checked_service(service) else {
             return Vec::new();
         };
-        let is_checked = |server| !entry.is_among(&self.health.pending, server);
-        let checked = self.share_among(service, entry, is_checked);
-        if checked.iter().any(|(_, weight)| *weight > 0) {
-            return checked;
+        let if_checked = |(server, weight)| match entry.is_among(&self.health.pending, server) {
+            false => Some((server, weight)),
+            true => entry
+                .is_among(&self.health.pending_sticky, server)
+                .then_some((server, 0)),
+        };
+        let mut share = self.share_among(service, entry, if_checked);
+        if share.iter().all(|(_, weight)| *weight == 0) {
+            share = self.share_among(service, entry, Some);
         }
-        self.share_among(service, entry, |_| true)
+        if self.health.overrides.values().any(|it| it.is_percent) {
+            canary::scale(&mut share, |server| self.is_canary(server, entry.name));
+        }
+        share
     }
 
-    /// Returns true if a server awaits its first verdict for a virtual service.
-    pub(super) fn is_pending(self, server: ServerId, service: VirtualServiceId) -> bool {
+    /// Returns true if the weight that an operator has set is a percentage of the service.
+    pub fn is_canary(self, server: ServerId, service: &str) -> bool {
+        let entries = self
+            .health
+            .overrides_of(self.catalog.server_name(server), service);
+        let mut weights = entries.filter(|it| it.weight.is_some());
+        weights.next().is_some_and(|it| it.is_percent)
+    }
+
+    /// Returns true if a server awaits a verdict for a virtual service.
+    pub fn is_pending(self, server: ServerId, service: VirtualServiceId) -> bool {
         let entry = self.checked_service(service);
         entry.is_some_and(|it| it.is_among(&self.health.pending, server))
     }
@@ -156,15 +173,11 @@ impl<'a> Availability<'a> {
         self,
         service: VirtualServiceId,
         entry: CheckedService<'_>,
-        is_eligible: impl Fn(ServerId) -> bool,
+        restrict: impl Fn((ServerId, u16)) -> Option<(ServerId, u16)>,
     ) -> Vec<(ServerId, u16)> {
-        let mut share: Vec<_> = self
-            .catalog
-            .offered(service)
-            .into_iter()
-            .filter(|(server, _)| is_eligible(*server))
-            .filter_map(|(server, weight)| self.effective_weight(server, entry, weight))
-            .collect();
+        let weigh = |(server, weight)| restrict(self.effective_weight(server, entry, weight)?);
+        let offered = self.catalog.offers.weights(service).iter();
+        let mut share: Vec<_> = offered.copied().filter_map(weigh).collect();
         let is_preferred = |(server, _): &(ServerId, u16)| self.is_preferred(*server, entry);
         if share.iter().any(|it| it.1 > 0 && is_preferred(it)) {
             share.retain(is_preferred);
@@ -173,13 +186,16 @@ impl<'a> Availability<'a> {
             let writer = self.writer(service);
             share.retain(|(server, _)| Some(*server) == writer);
         }
-        if share.iter().all(|(_, weight)| *weight == 0)
-            && let Some(fallback) = self.catalog.fallback(service)
-            && is_eligible(fallback)
-            && let Some(taken) = self.effective_weight(fallback, entry, 1)
-        {
-            share.retain(|(server, _)| *server != fallback);
-            share.push(taken);
+        for fallback in self.catalog.fallbacks(service) {
+            if share.iter().all(|(_, weight)| *weight == 0)
+                && let Some(taken) = weigh((*fallback, 1))
+            {
+                share.retain(|(server, _)| server != fallback);
+                share.push(taken);
+            }
+        }
+        if let Some(tiers) = self.tiers(service) {
+            tiers.keep_first(&mut share);
         }
         share
     }
@@ -211,10 +227,11 @@ impl<'a> Availability<'a> {
     pub fn reset(self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.not_writers(service);
         servers.extend(self.reset_on_down(service));
+        servers.extend(self.past_deadline(service));
         servers.into_iter().collect()
     }
 
-    /// Returns the servers that are down, if the service has `on-down=reset`.
+    /// Returns the servers that are down or relieved, if the service has `on-down=reset`.
     fn reset_on_down(self, service: VirtualServiceId) -> Vec<ServerId> {
         let Some(entry) = self.checked_service(service) else {
             return Vec::new();
@@ -230,6 +247,9 @@ impl<'a> Availability<'a> {
         let mut servers: BTreeSet<ServerId> =
             self.health.down.iter().map(|down| down.server).collect();
         servers.retain(|server| !self.serves(*server, entry));
+        if let Some(tiers) = self.tiers(service) {
+            servers.extend(tiers.relieved(&self.share(service)));
+        }
         servers.into_iter().collect()
     }
 
@@ -312,9 +332,9 @@ impl Health {
     pub(crate) fn apply_verdicts(
         &mut self,
         catalog: &Catalog,
-
         mut verdicts: Vec<HealthVerdict>,
         at_ms: u64,
+        level: Level,
     ) -> Result<Response, Refusal> {
         let mut by_server = BTreeMap::new();
         verdicts.retain(|HealthVerdict { target, .. }| {
@@ -327,6 +347,13 @@ impl Health {
         }
         let mut is_changed = false;
         for verdict in verdicts {
+            let target = &verdict.target;
+            // A server that panic mode has kept is warm already.
+            let is_out = self.outages.get(target).is_some_and(|it| !it.is_kept);
+            if level >= Level::THIRD && verdict.healthy && (is_out || self.pending.contains(target))
+            {
+                self.note_return(catalog, target, at_ms);
+            }
             is_changed |= self.apply_verdict(catalog, verdict, at_ms);
         }
         Ok(Response::Changed(is_changed))

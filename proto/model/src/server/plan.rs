@@ -304,9 +304,9 @@ fn service_ports(config: &Config, servers: &[&str]) -> ServicePorts {
         .collect();
     let mut ports = ServicePorts::default();
     for service in &config.services {
-        let fallback = service.fallback.as_deref();
+        let mut fallbacks = service.fallbacks.iter();
         if offered.contains(service.name.as_str())
-            || fallback.is_some_and(|server| servers.contains(&server))
+            || fallbacks.any(|server| servers.contains(&server.as_str()))
         {
             ports.add(service.protocol, &service.ports);
             if let Some(port) = service.check_port
@@ -319,11 +319,13 @@ fn service_ports(config: &Config, servers: &[&str]) -> ServicePorts {
     ports
 }
 
-/// Returns a (service name, server name) pair for each service that has a fallback server. A
-/// fallback server need not be in a pool.
+/// Returns a (service name, server name) pair for each fallback server, which need not be in a
+/// pool.
 fn fallbacks(config: &Config) -> impl Iterator<Item = (&str, &str)> {
-    let services = config.services.iter();
-    services.filter_map(|service| Some((service.name.as_str(), service.fallback.as_deref()?)))
+    config.services.iter().flat_map(|service| {
+        let servers = service.fallbacks.iter();
+        servers.map(|server| (service.name.as_str(), server.as_str()))
+    })
 }
 
 /// Returns the ATM addresses from which a server at `address` should accept tunnel packets.

@@ -169,7 +169,8 @@ impl State {
                 at_ms,
             } => {
                 leases.current_ownership(epoch)?;
-                self.health.apply_verdicts(catalog, verdicts, at_ms)
+                self.health
+                    .apply_verdicts(catalog, verdicts, at_ms, roster.level)
             }
             Control::SetRole {
                 epoch,
@@ -184,7 +185,7 @@ impl State {
             }
             Control::SetAdminState {
                 key,
-                action: AdminState::Weight(Some(1..)),
+                action: AdminState::Weight(Some(1..)) | AdminState::Percent(_),
                 ..
             } if roster.level >= Level::SECOND && catalog.is_drained_by_part(&key.server) => {
                 Err(Refusal::BadPart(format!(
@@ -197,7 +198,15 @@ impl State {
                 action,
                 by,
                 at_ms,
-            } => self.health.set_admin_state(catalog, key, action, by, at_ms),
+            } => {
+                let (health, name) = (&mut self.health, key.server.clone());
+                let resting = health.resting(catalog, &name);
+                let response = health.set_admin_state(catalog, key, action, by, at_ms)?;
+                if roster.level >= Level::THIRD {
+                    health.check_again(catalog, &name, resting, at_ms);
+                }
+                Ok(response)
+            }
             Control::Script {
                 epoch,
                 run,
@@ -427,7 +436,7 @@ impl State {
         &self.health.overrides
     }
 
-    /// Returns the targets of new servers that have not had a verdict yet.
+    /// Returns the targets of new or enabled servers that have not had a verdict since.
     pub fn pending(&self) -> &BTreeSet<CheckTarget> {
         &self.health.pending
     }
@@ -526,6 +535,7 @@ impl State {
         let has_other_checks = catalog.check_plan() != CheckPlan::new(Some(&current), &offers);
         let old = health.availability(catalog);
         let before = has_other_checks.then(|| (health.offered_so_far(catalog), old.failing()));
+        let slow_starts = catalog.slow_starts();
         health.down.retain(|down| kept.contains(&down.server));
         health.roles.retain(|(server, _), _| kept.contains(server));
         let sticky = &mut self.records.sticky;
@@ -538,18 +548,25 @@ impl State {
         catalog.servers = servers;
         catalog.services = Arc::new(services);
         catalog.offers = offers;
+        catalog.splits_masks |= version.is_some() && self.roster.level >= Level::THIRD;
         match version {
             Some(version) => catalog.add_version(&mut health.events, current.number, version),
             None => catalog.amendments = catalog.amendments.saturating_add(1),
         }
         catalog.current = Some(current);
         self.roster.drop_stale_disabled_atms(catalog);
+        health.drop_stale_returns(catalog, &slow_starts, |id| kept.contains(&id));
         if let Some((offered, mut failing)) = before {
             failing.retain(|((server, _), _)| kept.contains(server));
             health.keep_down(catalog, failing);
             health.drop_stale_verdicts(catalog);
             health.drop_stale_roles(catalog);
-            health.mark_pending(catalog, &offered, |id| kept.contains(&id));
+            health.mark_pending(
+                catalog,
+                &offered,
+                |id| kept.contains(&id),
+                self.roster.level,
+            );
             health.drop_stale_overrides(catalog);
         }
         let rules = catalog.compile_sticky_rules();
@@ -563,6 +580,11 @@ impl State {
     pub(crate) fn reconcile(&mut self) {
         if self.roster.level >= Level::SECOND {
             self.health.drop_drained_weights(&self.catalog);
+        }
+        let pending = &self.health.pending;
+        self.health.pending_sticky.retain(|it| pending.contains(it));
+        if self.roster.level >= Level::THIRD {
+            self.catalog.split_masks_if_harmless(&self.records.sticky);
         }
         self.health.choose_writers(&self.catalog);
         // Before the first epoch, no connection can depend on the hash tables.

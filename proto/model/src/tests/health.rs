@@ -144,7 +144,11 @@ fn a_server_that_answers_no_ping_is_down_with_all_its_services() {
     assert_eq!(verdict(&mut state, S1, HOST, false), Changed(true));
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.share(IMAP), []);
-    assert_eq!(state.availability().reset(SMTP), [S1], "on-down=reset");
+    assert_eq!(
+        state.availability().reset(SMTP),
+        [S1, SORRY],
+        "on-down=reset"
+    );
     assert_eq!(state.availability().reset(IMAP), [], "on-down=keep");
     verdict(&mut state, S1, "smtp", false);
     verdict(&mut state, S1, HOST, true);
@@ -178,8 +182,8 @@ fn a_server_serves_the_vips_at_which_it_answers() {
     verdict_of(&mut state, at(vip6), false);
     assert_eq!(state.share(smtp4), [(S1, 2), (S2, 1)]);
     assert_eq!(state.share(smtp6), [(S2, 1)]);
-    assert_eq!(state.availability().reset(smtp4), []);
-    assert_eq!(state.availability().reset(smtp6), [S1]);
+    assert_eq!(state.availability().reset(smtp4), [SORRY]);
+    assert_eq!(state.availability().reset(smtp6), [S1, SORRY]);
     assert!(
         state.availability().is_healthy(S1, "smtp") && state.health().outage(S1, "smtp").is_some()
     );

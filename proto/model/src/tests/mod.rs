@@ -1,10 +1,13 @@
 //! Tests that span several modules.
 
+mod deployments;
 mod hashing;
 mod health;
 mod node_leases;
 mod scale;
+mod service_checks;
 mod state_properties;
+mod sticky;
 mod stored_bytes;
 mod writers;
 

@@ -529,7 +529,7 @@ fn what_a_newer_version_wrote_is_refused() {
     let refused = |bytes: &[u8]| Command::decode(bytes).unwrap_err().to_string();
     let next = [&[Level::newest().0 + 1], &bytes[1..]].concat();
     assert!(
-        refused(&next).contains("format level 3"),
+        refused(&next).contains("format level 4"),
         "{}",
         refused(&next)
     );
@@ -543,7 +543,7 @@ fn what_a_newer_version_wrote_is_refused() {
     let mut snapshot = State::default().encode();
     snapshot[0] = Level::newest().0 + 1;
     let error = State::decode(&snapshot).unwrap_err().to_string();
-    assert!(error.contains("format level 3"), "{error}");
+    assert!(error.contains("format level 4"), "{error}");
 }
 
 fn add_token(id: &str) -> Control {

@@ -24,10 +24,11 @@ const MAIL: &str = include_str!("../../../../../docs/tutorial/clustered-mail-ser
 const NAT: &str = include_str!("../../../../../docs/tutorial/nat-behind-two-networks.md");
 
 /// The web farm tutorial and the pages that reuse its cluster, in the order in which they run.
-const WEB_FARM: [&str; 9] = [
+const WEB_FARM: [&str; 10] = [
     "docs/tutorial/web-farm.md",
     "docs/how-to/firewall.md",
     "docs/how-to/maintenance.md",
+    "docs/how-to/deploy.md",
     "docs/how-to/upgrade.md",
     "docs/how-to/restore-a-configuration.md",
     "docs/troubleshooting.md",

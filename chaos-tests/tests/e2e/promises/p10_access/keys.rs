@@ -429,6 +429,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
                 (_, "GetPart" | "OpenConsole") => {
                     &[Role::Part, Role::Viewer, Role::Operator, Role::Admin]
                 }
+                (_, "ChangeOwnServer") => &[Role::Server, Role::Operator, Role::Admin],
                 (_, "ChangePart") => &[Role::Part, Role::Admin],
                 _ if rest.contains("= NO_SIDE_EFFECTS") => PEOPLE,
                 _ => &PEOPLE[1..],

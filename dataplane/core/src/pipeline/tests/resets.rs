@@ -1,4 +1,4 @@
-//! Tests of `on-down=reset`, which resets the clients of a failed server.
+//! Tests of `on-down=reset`, which resets both ends of the connections of a failed server.
 
 use pnet_packet::tcp::TcpPacket;
 
@@ -44,9 +44,12 @@ fn a_segment_gets_the_reset_that_its_sender_expects() {
         let packet = blind::numbered(tcp(1, QUORUM, flags, data), 8, 0x0a0b_0c0d);
         assert_eq!(rig.packet(&packet), Verdict::Reset, "{what}");
         let sent = rig.sent();
-        let [frame] = sent.as_slice() else {
+        let [frame, to_server] = sent.as_slice() else {
             panic!("{what}: {sent:?}")
         };
+        assert!(checker::is_right(to_server, Offload::default()), "{what}");
+        let bare = &to_server[to_server.len() - 20..];
+        assert_eq!(tcp_fields(bare), (SEQUENCE, 0, RST), "{what}");
         assert_eq!(tcp_fields(&frame[34..]), expected, "{what}");
         let mut reply = Packet::tcp((VIP, QUORUM), (CLIENT, 1), expected.2, b"").with(|packet| {
             packet.payload[4..8].copy_from_slice(&expected.0.to_be_bytes());
@@ -72,8 +75,15 @@ fn in_ipv6_as_well() {
     let ack = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_SIX), ACK, b"x");
     assert_eq!(rig.packet6(&ack), Verdict::Reset);
     let sent = rig.sent();
-    assert_eq!(sent.len(), 1);
-    assert!(checker::is_right(&sent[0], Offload::default()));
+    assert_eq!(sent.len(), 2);
+    assert!(
+        sent.iter()
+            .all(|it| checker::is_right(it, Offload::default()))
+    );
+    assert_eq!(
+        tcp_fields(&sent[1][sent[1].len() - 20..]),
+        (SEQUENCE, 0, RST)
+    );
     assert_eq!(tcp_fields(&sent[0][54..]), (0, 0, RST));
     assert_eq!(sent[0][22..38], VIP6.octets());
 }
@@ -98,6 +108,33 @@ fn a_clients_own_reset_goes_to_the_server_and_others_are_left_alone() {
     assert_eq!(rig.tcp(1, QUORUM, RST), Verdict::Transmit);
     assert_eq!(rig.packet(&tcp(1, ASYNC, ACK, b"x")), Verdict::Transmit);
     assert_eq!(rig.tcp(2, QUORUM, SYN), drop(DropReason::NoServer));
+}
+
+#[test]
+fn an_idle_client_is_asked_for_a_segment_until_it_sends_one() {
+    let asked = |rig: &mut Rig, ms| {
+        rig.sleep(Duration::from_millis(ms));
+        let sent = rig.sent().into_iter();
+        let is_question = |it: &Vec<u8>| it.len() == 54 && tcp_fields(&it[34..]) == (0, 0, ACK);
+        sent.filter(is_question).count()
+    };
+    for (answers, later) in [(true, 0), (false, 2)] {
+        let mut rig = Rig::connected();
+        assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
+        rig.install(down(table(), 0, 0));
+        assert_eq!(asked(&mut rig, 500), 1);
+        if answers {
+            assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Reset);
+        }
+        assert_eq!(asked(&mut rig, 5000), later);
+        let connections = &rig.forwarder.pipeline.flows.connections;
+        assert!(
+            connections
+                .entries
+                .ids()
+                .all(|id| !connections[id].counts_for_client())
+        );
+    }
 }
 
 #[test]

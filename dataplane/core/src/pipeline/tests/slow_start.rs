@@ -111,3 +111,21 @@ fn a_failover_continues_the_ramp() {
     rig.lease(1, at(3_600_000));
     assert_eq!(connect(&mut rig, 1, true).len(), 100);
 }
+
+#[test]
+fn an_atm_that_has_restarted_continues_the_ramp() {
+    // The second ramp began before this host booted.
+    for ramp in [RAMP, Duration::from_hours(1000)] {
+        let (mut rig, mut table) = (Rig::active(), table());
+        (table.connections_max, table.unix_ms) = (100_000, 1 << 40);
+        let service = &mut table.services[2];
+        (service.scheduler, service.slow_start) = (Scheduler::Wrr, Some(ramp));
+        service.offering = vec![ServerId(0), ServerId(1)].into();
+        service.serving = service.offering.clone();
+        service.share = vec![(ServerId(0), 1), (ServerId(1), 1)].into();
+        let age_ms = u64::try_from(ramp.as_millis()).unwrap() / 2;
+        service.returned_ms = [(ServerId(0), 0), (ServerId(1), (1 << 40) - age_ms)].into();
+        rig.install(table);
+        assert_eq!(connect(&mut rig, 1, true).len(), 100, "{ramp:?}");
+    }
+}

@@ -146,6 +146,11 @@ export function judgeOffer(server, offer) {
   if (offer.role === "second-primary") return condition("second primary", "warn");
   if (offer.role) return condition(offer.role, offer.role === "primary" ? "good" : "plain");
   if (offer.fallback) return condition("fallback", "plain");
+  if (offer.backup) return condition("backup", "plain");
+  if (offer.slow_start_percent > 0) {
+    return condition("slow start", "good", `It has ${offer.slow_start_percent}% of its weight.`);
+  }
+  if (offer.canary) return condition(`canary ${offer.weight}%`, "good");
   return offer.weight === 0 ? condition("weight 0", "warn") : condition("up", "good");
 }
 

@@ -32,6 +32,7 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
         Role::Operator,
         &[
             "BlockClients",
+            "ChangeOwnServer",
             "ForgetClients",
             "LiftBan",
             "SetAtmState",
@@ -101,10 +102,18 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
 /// the caller to that part.
 const PART_CALLS: [&str; 3] = ["ChangePart", "GetPart", "OpenConsole"];
 
-/// Returns true if `/SERVICE/METHOD` may be called with a part's certificate.
-pub(super) fn is_open_to_parts(path: &str) -> bool {
+/// The same for a server's certificate.
+const SERVER_CALLS: [&str; 1] = ["ChangeOwnServer"];
+
+/// Returns true if the handler of `/SERVICE/METHOD` restricts a caller with this role to its own.
+pub(super) fn is_open_to(role: Role, path: &str) -> bool {
+    let open = match role {
+        Role::Part => &PART_CALLS[..],
+        Role::Server => &SERVER_CALLS,
+        Role::Peer | Role::Viewer | Role::Operator | Role::Admin => &[],
+    };
     let method = path.strip_prefix("/atm.admin.v1.AdminService/");
-    method.is_some_and(|method| PART_CALLS.contains(&method))
+    method.is_some_and(|method| open.contains(&method))
 }
 
 /// Returns the minimum role for `/SERVICE/METHOD`, or `None` if the method does not exist.
@@ -161,7 +170,8 @@ mod tests {
     fn the_documentation_has_the_table() {
         let documented = include_str!("../../../../../docs/API.md");
         let of_parts = ("atm.admin.v1.AdminService", Role::Part, &PART_CALLS[..]);
-        for (service, role, methods) in CALLS.into_iter().chain([of_parts]) {
+        let of_servers = (of_parts.0, Role::Server, &SERVER_CALLS[..]);
+        for (service, role, methods) in CALLS.into_iter().chain([of_parts, of_servers]) {
             if service != "atm.admin.v1.AdminService" {
                 continue;
             }

@@ -37,7 +37,7 @@ use crate::cluster_file::ClusterFile;
 use crate::host::{ApiThread, Caller, ConnectionInfo, Keyring};
 pub(crate) use budget::Budgets;
 use budget::{CallLimits, Charge};
-use calls::{JOIN, is_open_to_parts, needed};
+use calls::{JOIN, is_open_to, needed};
 use relayed_key::RELAYED_KEY;
 pub(crate) use sessions::{Sessions, Tls};
 
@@ -240,7 +240,7 @@ impl Access {
                     return Err(Status::unauthenticated(why));
                 }
                 let is_allowed = if is_for_people && !is_relayed {
-                    who.role >= needed || (who.role == Role::Part && is_open_to_parts(path))
+                    who.role >= needed || is_open_to(who.role, path)
                 } else if is_for_people {
                     // Check membership too, because the certificate of a removed ATM never expires.
                     let mut members = self.state_machine.members().into_values();

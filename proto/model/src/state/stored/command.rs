@@ -159,6 +159,11 @@ impl Stored for Control {
                 action: Some(match action {
                     AdminState::Enable => AdminStateForm::Enable(true),
                     AdminState::Drain { sticky } => AdminStateForm::Drain(sticky),
+                    AdminState::DrainUntil { sticky, until_ms } => {
+                        AdminStateForm::DrainUntil(store::DrainUntil { sticky, until_ms })
+                    }
+                    AdminState::EndDrain => AdminStateForm::EndDrain(true),
+                    AdminState::Percent(percent) => AdminStateForm::Percent(percent.into()),
                     AdminState::Disable => AdminStateForm::Disable(true),
                     AdminState::Weight(Some(weight)) => AdminStateForm::Weight(weight.into()),
                     AdminState::Weight(None) => AdminStateForm::WeightOfFile(true),
@@ -308,7 +313,15 @@ impl Stored for Control {
                         AdminState::Weight(Some(narrow(weight, "weight")?))
                     }
                     AdminStateForm::WeightOfFile(true) => AdminState::Weight(None),
+                    AdminStateForm::DrainUntil(store::DrainUntil { sticky, until_ms }) => {
+                        AdminState::DrainUntil { sticky, until_ms }
+                    }
+                    AdminStateForm::EndDrain(true) => AdminState::EndDrain,
+                    AdminStateForm::Percent(percent) => {
+                        AdminState::Percent(narrow(percent, "percent")?)
+                    }
                     AdminStateForm::Enable(false)
+                    | AdminStateForm::EndDrain(false)
                     | AdminStateForm::Disable(false)
                     | AdminStateForm::WeightOfFile(false) => {
                         return Err(MalformedRecord::Field("action"));

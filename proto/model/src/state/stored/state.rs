@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use conf::Config;
 use prost::Message;
-use store::r#override::Mode as ModeForm;
+use store::r#override::{Deadline as DeadlineForm, Mode as ModeForm};
 
 use super::command::{
     block_from, revoked_from, stored_block, stored_revoked, stored_token, token_from,
@@ -28,8 +28,8 @@ use crate::ha::node_leases::LeaseTable;
 use crate::ha::roster::Roster;
 use crate::hashing::HashingTable;
 use crate::health::{
-    Begun, CheckTarget, ClusterEvent, Events, Health, Mode, Outage, Override, OverrideKey,
-    RoleEntry, ScriptRun,
+    Begun, CheckTarget, ClusterEvent, Deadline, Events, Health, Mode, Outage, Override,
+    OverrideKey, RoleEntry, ScriptRun,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::lease::LeaderEpoch;
@@ -77,6 +77,8 @@ impl State {
             down,
             outages,
             pending,
+            pending_sticky,
+            returned,
             overrides,
             events,
             runs,
@@ -111,9 +113,12 @@ impl State {
             services: self.catalog.services.iter().map(service).collect(),
             homes: hashing(&self.hashing.services),
             amendments: self.catalog.amendments,
+            splits_masks: self.catalog.splits_masks,
             homes_version: self.hashing.last_version,
             down: down.iter().map(Stored::to_form).collect(),
             pending: pending.iter().map(Stored::to_form).collect(),
+            pending_sticky: pending_sticky.iter().map(Stored::to_form).collect(),
+            returned: returned.iter().map(stored_return).collect(),
             outages: outages.iter().map(outage).collect(),
             overrides: overrides.iter().map(override_to_form).collect(),
             last_event: events.last(),
@@ -161,6 +166,7 @@ impl State {
             current,
             versions,
             amendments: form.amendments,
+            splits_masks: form.splits_masks,
             confirmed_commit: confirmed_commit.transpose()?,
             servers: all(form.servers, server_from)?,
             services: Arc::new(all(form.services, service_from)?),
@@ -191,6 +197,8 @@ impl State {
             health: Health {
                 down: from_forms(form.down)?.into_iter().collect(),
                 pending: from_forms(form.pending)?.into_iter().collect(),
+                pending_sticky: from_forms(form.pending_sticky)?.into_iter().collect(),
+                returned: all(form.returned, return_from)?,
                 outages: all(form.outages, outage_from)?,
                 overrides: all(form.overrides, override_from_form)?,
                 events: Events::restored(form.last_event, from_forms(form.events)?),
@@ -257,6 +265,17 @@ impl Stored for Merge {
             last_event: form.last_event,
         })
     }
+}
+
+fn stored_return((target, at_ms): (&CheckTarget, &u64)) -> store::Return {
+    store::Return {
+        target: Some(target.to_form()),
+        at_ms: *at_ms,
+    }
+}
+
+fn return_from(form: store::Return) -> Result<(CheckTarget, u64), MalformedRecord> {
+    Ok((required(form.target, "target")?, form.at_ms))
 }
 
 fn outage((target, outage): (&CheckTarget, &Outage)) -> store::Outage {
@@ -465,7 +484,12 @@ fn override_to_form((key, entry): (&OverrideKey, &Override)) -> store::Override 
             Mode::Draining { sticky } => ModeForm::Draining(sticky),
             Mode::Disabled => ModeForm::Disabled(true),
         }),
+        deadline: entry.deadline.map(|deadline| match deadline {
+            Deadline::At(until_ms) => DeadlineForm::UntilMs(until_ms),
+            Deadline::Passed => DeadlineForm::HasPassed(true),
+        }),
         weight: entry.weight.map(Into::into),
+        is_percent: entry.is_percent,
         by: entry.by.clone(),
         at_ms: entry.at_ms,
     }
@@ -478,8 +502,15 @@ fn override_from_form(form: store::Override) -> Result<(OverrideKey, Override), 
         ModeForm::Disabled(true) => Ok(Mode::Disabled),
         ModeForm::Enabled(false) | ModeForm::Disabled(false) => Err(MalformedRecord::Field("mode")),
     });
+    let deadline = form.deadline.map(|deadline| match deadline {
+        DeadlineForm::UntilMs(until_ms) => Ok(Deadline::At(until_ms)),
+        DeadlineForm::HasPassed(true) => Ok(Deadline::Passed),
+        DeadlineForm::HasPassed(false) => Err(MalformedRecord::Field("deadline")),
+    });
     let entry = Override {
         mode: mode.transpose()?,
+        deadline: deadline.transpose()?,
+        is_percent: form.is_percent,
         weight: form
             .weight
             .map(|weight| narrow(weight, "weight"))

@@ -350,6 +350,10 @@ fn order() -> impl Strategy<Value = AdminState> {
     prop_oneof![
         Just(AdminState::Enable),
         any::<bool>().prop_map(|sticky| AdminState::Drain { sticky }),
+        (any::<bool>(), 0..2_u64)
+            .prop_map(|(sticky, until_ms)| AdminState::DrainUntil { sticky, until_ms }),
+        Just(AdminState::EndDrain),
+        (1..100_u16).prop_map(AdminState::Percent),
         Just(AdminState::Disable),
         option::of(0..3_u16).prop_map(AdminState::Weight),
     ]
