@@ -160,7 +160,8 @@ fn checking_a_bad_file_shows_every_problem_at_its_place() {
 #[test]
 fn checking_what_is_no_text() {
     let files = Files::new();
-    let bytes: Vec<u8> = (0..=255).cycle().take(4096).collect();
+    // In this order, the bytes that are not UTF-8 come before the `#` of their line.
+    let bytes: Vec<u8> = (128..=255).chain(0..128).cycle().take(4096).collect();
     let file = files.write("binary.conf", bytes);
     let outcome = atmctl(&["config", "check", &file]);
     assert_eq!(outcome.code, 1);
