@@ -3,4 +3,5 @@
 pub(crate) mod hairpin_tun;
 pub(crate) mod local_delivery;
 pub(crate) mod probe_path;
+pub(crate) mod probe_refusals;
 pub(crate) mod tun;

@@ -33,6 +33,7 @@ use rustix::net::{
 };
 use tracing::{debug, warn};
 
+use crate::local::probe_refusals;
 use crate::local::tun::Tun;
 use crate::network::{self, Network};
 use crate::port::{VNET_HDR_LEN, probe_replies};
@@ -278,6 +279,10 @@ impl ProbeForwarder {
         let Some(packet) = buffer.get_mut(VNET_HDR_LEN..length) else {
             return true;
         };
+        // A server on this host sends its refusals to the alias address.
+        if self.forward_refusal(packet) {
+            return true;
+        }
         let mut target = None;
         let length = readdress(packet, |ends| {
             // A packet that does not come from the TUN device's own address is accepted only if it
@@ -336,6 +341,9 @@ impl ProbeForwarder {
         let Some(packet) = buffer.get_mut(ETHERNET_LEN..length) else {
             return true;
         };
+        if self.forward_refusal(packet) {
+            return true;
+        }
         let length = readdress(packet, |ends| {
             let translated = self.flows.translate_reply(ends);
             if translated.is_none()
@@ -353,6 +361,17 @@ impl ProbeForwarder {
         };
         let begin = ETHERNET_LEN - VNET_HDR_LEN;
         deliver_reply(&mut self.tun, &mut buffer[begin..ETHERNET_LEN + length]);
+        true
+    }
+
+    /// Passes a "port unreachable" back to its health check. Returns `false` for any other packet.
+    fn forward_refusal(&mut self, packet: &[u8]) -> bool {
+        let reply = probe_refusals::parse(packet).and_then(|it| self.flows.translate_reply(it));
+        let Some(refusal) = reply.and_then(probe_refusals::build) else {
+            return false;
+        };
+        let mut frame = [&[0; VNET_HDR_LEN][..], &refusal].concat();
+        deliver_reply(&mut self.tun, &mut frame);
         true
     }
 }

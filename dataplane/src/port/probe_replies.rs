@@ -10,6 +10,7 @@ use libc::{
 };
 
 use super::{socket, vlan};
+use crate::local::probe_refusals::{PORT_UNREACHABLE4, PORT_UNREACHABLE6};
 
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
@@ -20,7 +21,8 @@ const ALL: u32 = 1 << 18;
 const IP: u32 = 14;
 
 /// Opens a socket that receives an interface's frames for one of the `own` addresses, if their
-/// destination port is `first_port` or higher. The socket can also send raw frames.
+/// destination port is `first_port` or higher, or if they say "port unreachable". The socket can
+/// also send raw frames.
 pub(crate) fn open(interface_index: u32, own: &[IpAddr], first_port: u16) -> io::Result<OwnedFd> {
     let socket = socket::open(RECEIVE_BUFFER_BYTES)?;
     socket::set_filter(&socket, &mut filter(own, first_port)?)?;
@@ -56,12 +58,12 @@ fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>>
             u32::from(first_port),
         );
         // The length of an IPv4 header varies; an IPv6 one has 40 bytes.
-        let index = match address {
-            IpAddr::V4(_) => (BPF_LDX | BPF_B | BPF_MSH, IP),
-            IpAddr::V6(_) => (BPF_LDX | BPF_W | libc::BPF_IMM, 40),
+        let (index, refusal) = match address {
+            IpAddr::V4(_) => ((BPF_LDX | BPF_B | BPF_MSH, IP), PORT_UNREACHABLE4),
+            IpAddr::V6(_) => ((BPF_LDX | BPF_W | libc::BPF_IMM, 40), PORT_UNREACHABLE6),
         };
-        // Each test takes two instructions. Loading the index register and returning take one each.
-        let mut left = u8::try_from(2 * tests.len() + 4).map_err(io::Error::other)?;
+        // Each test takes two instructions. Loading the index register and each return take one.
+        let mut left = u8::try_from(2 * tests.len() + 7).map_err(io::Error::other)?;
         for (load, at, test, value) in tests {
             left -= 2;
             program.push(vlan::instruction(load, at, 0)?);
@@ -70,6 +72,10 @@ fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>>
         program.push(vlan::instruction(index.0, index.1, 0)?);
         program.push(vlan::instruction(port.0, port.1, 0)?);
         program.push(jump(port.2, port.3, 1)?);
+        program.push(vlan::instruction(BPF_RET | BPF_K, ALL, 0)?);
+        // ICMP has its type and its code in the place of the source port.
+        program.push(vlan::instruction(port.0, IP, 0)?);
+        program.push(jump(BPF_JEQ, u16::from_be_bytes(refusal).into(), 1)?);
         program.push(vlan::instruction(BPF_RET | BPF_K, ALL, 0)?);
     }
     program.push(vlan::instruction(BPF_RET | BPF_K, 0, 0)?);
