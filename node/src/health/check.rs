@@ -1,7 +1,15 @@
 //! Runs a single health check: a ping, a built-in protocol check or an external program.
+//! `several.rs` combines the checks of a target that has more than one.
 
+mod certificates;
+mod comparison;
+mod further_ports;
+mod one_way;
 mod probe_path;
+mod runner;
+mod several;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
@@ -9,16 +17,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
-use checks::{BuiltInCheck, Cause, Options, Tls, Transport};
-use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
+use checks::{Cause, CheckFailure, Options, Transport};
+use conf::{Program, Protocol};
 use dataplane::ProbePath;
-use model::health::{Check, CheckSpec, Role};
+use model::health::{Check, CheckSpec, CheckTarget, Role};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use self::certificates::Certificates;
+use self::further_ports::{PortHistory, Standings};
+use self::one_way::Refusals;
 use self::probe_path::ProbePathState;
+pub(super) use self::runner::built_in;
+use self::runner::{Runner, login, roots_file, runner};
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
+use crate::cluster::Node;
 use crate::cluster::peer::replies::Replies;
 use crate::host::{self, Programs, Run};
 
@@ -52,6 +66,9 @@ pub(super) struct Checks {
     /// Held by the check that opens the probe path.
     opening: tokio::sync::Mutex<()>,
     pub(super) replies: Arc<Replies>,
+    certificates: Certificates,
+    refusals: Refusals,
+    standings: Standings,
 }
 
 /// Opens the probe path on first use.
@@ -99,16 +116,25 @@ pub(super) struct History {
     fails_since: Option<Instant>,
     /// True if the last check passed at the VIP, and so by the clients' forwarding method.
     pub(super) passed_at_vip: bool,
+    /// The failure of the last check, if that was one-way and its port was closed.
+    refusal: Option<Box<CheckError>>,
+    /// One entry for each of [`CheckSpec::added`].
+    added: Vec<History>,
+    /// One entry for each of [`CheckSpec::further`].
+    further: Vec<PortHistory>,
+    /// True if another server was found to do better since the further ports last changed.
+    is_outdone: bool,
 }
 
-/// The implementation of a check.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "never stored, and usually built in"
-)]
-enum Runner<'t> {
-    BuiltIn(BuiltInCheck, Options),
-    Program(&'t Program),
+/// The address that one check goes to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Way {
+    /// The server's own address.
+    Own,
+    /// The same, but only to explain the result at a VIP.
+    Control,
+    /// A VIP, through the probe address `at`.
+    Vip { vip: IpAddr, at: IpAddr },
 }
 
 impl Checks {
@@ -131,7 +157,24 @@ impl Checks {
             path: Mutex::default(),
             opening: Default::default(),
             replies,
+            certificates: Certificates::default(),
+            refusals: Refusals::default(),
+            standings: Standings::default(),
         }
+    }
+
+    /// Adopts a new set of targets. Call this before their checks start.
+    pub(super) fn follow(&self, specs: &BTreeMap<CheckTarget, CheckSpec>, node: &Node) {
+        self.certificates.keep(specs);
+        self.refusals.keep(specs);
+        self.standings.follow(specs);
+        node.read(|state| self.standings.choose_rivals(state));
+    }
+
+    /// Learns which servers take clients, and tells the monitor of certificates that expire.
+    pub(super) fn sample(&self, node: &Node) {
+        node.read(|state| self.standings.choose_rivals(state));
+        self.certificates.report(node);
     }
 
     /// Checks a target once. Time spent waiting for a slot does not count towards the timeout.
@@ -141,14 +184,36 @@ impl Checks {
         spec: &CheckSpec,
         history: &mut History,
     ) -> Result<Option<Role>, CheckError> {
-        history.passed_at_vip = false;
         // A check needs much more memory than a target between checks, so each kind is boxed.
+        match spec.added.is_empty() && spec.further.is_empty() {
+            true => Box::pin(self.check_one(spec, history)).await,
+            false => Box::pin(self.check_several(spec, history)).await,
+        }
+    }
+
+    /// Runs only [`CheckSpec::check`].
+    async fn check_one(
+        &self,
+        spec: &CheckSpec,
+        history: &mut History,
+    ) -> Result<Option<Role>, CheckError> {
+        history.passed_at_vip = false;
+        match self.way(spec).await {
+            way if spec.is_one_way() => Box::pin(self.check_one_way(spec, way, history)).await,
+            Way::Vip { vip, at } => Box::pin(self.check_at_vip(spec, (vip, at), history)).await,
+            way @ (Way::Own | Way::Control) => {
+                Box::pin(self.ask(spec, way, spec.timeout, &mut history.is_slow)).await
+            }
+        }
+    }
+
+    async fn way(&self, spec: &CheckSpec) -> Way {
         if let Some(vip) = spec.vip
             && let Some(at) = self.probe_address(spec, vip).await
         {
-            return Box::pin(self.check_at_vip(spec, (vip, at), history)).await;
+            return Way::Vip { vip, at };
         }
-        Box::pin(self.ask(spec, None, spec.timeout, &mut history.is_slow)).await
+        Way::Own
     }
 
     /// Checks a target at `vip`, which the probe address `at` leads to.
@@ -164,7 +229,7 @@ impl Checks {
         // must not be the rule, because a service may reply at the VIP alone.
         let turn = is_slow.then(|| self.slow_at_vip.try_acquire());
         if matches!(turn, Some(Err(_)))
-            && let Err(error) = self.ask(spec, None, time, is_slow).await
+            && let Err(error) = self.ask(spec, Way::Control, time, is_slow).await
         {
             history.fails_since = None;
             return Err(error);
@@ -173,8 +238,9 @@ impl Checks {
         // probe path. It starts halfway through the timeout, so that both checks finish within one
         // timeout.
         let mut is_slow_there = *is_slow;
-        let own = async { Box::pin(self.ask(spec, None, time / 2, &mut is_slow_there)).await };
-        let mut asked = pin!(self.ask(spec, Some((vip, at)), time, is_slow));
+        let own =
+            async { Box::pin(self.ask(spec, Way::Control, time / 2, &mut is_slow_there)).await };
+        let mut asked = pin!(self.ask(spec, Way::Vip { vip, at }, time, is_slow));
         let (at_vip, own) = match tokio::time::timeout(time / 2, &mut asked).await {
             Ok(Ok(role)) => (Ok(role), Ok(role)),
             Ok(failed) => (failed, own.await),
@@ -211,12 +277,11 @@ impl Checks {
         }
     }
 
-    /// Sends a single check. `vip` holds a VIP and its probe address. If it is `None`, the check
-    /// goes to the server's own address.
+    /// Sends a single check.
     async fn ask(
         &self,
         spec: &CheckSpec,
-        vip: Option<(IpAddr, IpAddr)>,
+        way: Way,
         time: Duration,
         is_slow: &mut bool,
     ) -> Result<Option<Role>, CheckError> {
@@ -225,42 +290,30 @@ impl Checks {
             Check::Ping => return self.pinger.ping(spec.address, time).await.map(|()| None),
             Check::Service { port, protocol, .. } => (*port, *protocol),
         };
-        let address = vip.map_or(spec.address, |(_, at)| at);
+        let (address, vip) = match way {
+            Way::Own | Way::Control => (spec.address, None),
+            Way::Vip { vip, at } => (at, Some(vip)),
+        };
         let at = check_target(address, port, protocol);
         let standby = spec.standby_text();
         let passed = standby.is_some().then_some(Role::Primary);
         match runner(&spec.check) {
             Runner::BuiltIn(agent, mut options) => {
-                if let Some(path) = login(&spec.check) {
-                    // Read the file each time, so that a new password needs no reload.
-                    let found = self.programs.read_login(path).await;
-                    let found = found.map_err(|error| {
-                        let (path, error) = (path.to_owned(), error.to_string());
-                        CheckError::Local(Reason::LoginUnreadable { path, error })
-                    })?;
-                    options.login = Some(found);
-                }
-                options.known_as = vip.map(|(vip, _)| vip);
+                self.read_files(&spec.check, &mut options).await?;
+                options.known_as = vip;
                 options.standby_text = standby;
-                let check =
-                    async { Box::pin(checks::check_within(agent, &at, &options, time)).await };
+                let check = async { Box::pin(checks::examine(agent, &at, &options, time)).await };
                 let done = self.own.within(time, is_slow, check).await;
-                let Err(failure) = done else {
-                    return Ok(passed);
-                };
-                if matches!(failure.cause, Cause::Standby) {
-                    return Ok(Some(Role::Standby));
+                if way != Way::Control && protocol == Protocol::Tcp {
+                    self.certificates.note(&spec.target, port, &done);
                 }
-                let failure = failure.without_secrets(&options);
-                let reason = match failure.step.name {
-                    "connect" => Reason::Connect(failure.to_string()),
-                    _ => Reason::Protocol(failure.to_string()),
-                };
-                Err(match failure.is_local_error() {
-                    true => CheckError::Local(reason),
-                    false if failure.was_answered() => CheckError::Failed(reason),
-                    false => CheckError::NoResponse(reason),
-                })
+                match done.result {
+                    Ok(()) => Ok(passed),
+                    Err(failure) if matches!(failure.cause, Cause::Standby) => {
+                        Ok(Some(Role::Standby))
+                    }
+                    Err(failure) => Err(classify(&failure.without_secrets(&options))),
+                }
             }
             Runner::Program(Program { path, user }) => {
                 let run = self.programs.run(Run {
@@ -299,6 +352,41 @@ impl Checks {
             }
         }
     }
+
+    /// Reads a check's files each time, so that a new password or authority needs no reload.
+    async fn read_files(&self, check: &Check, options: &mut Options) -> Result<(), CheckError> {
+        if let Some(path) = login(check) {
+            let found = self.programs.read_login(path).await;
+            options.login = Some(found.map_err(|error| {
+                let (path, error) = (path.to_owned(), error.to_string());
+                CheckError::Local(Reason::LoginUnreadable { path, error })
+            })?);
+        }
+        if let Some(path) = roots_file(check) {
+            let found = Programs::read_roots(path).await;
+            options.verify = Some(found.map_err(|error| {
+                let (path, error) = (path.to_owned(), error.to_string());
+                CheckError::Local(Reason::RootsUnreadable { path, error })
+            })?);
+        }
+        Ok(())
+    }
+}
+
+/// Says what the failure of a built-in check proves.
+fn classify(failure: &CheckFailure) -> CheckError {
+    let reason = match failure.step.name {
+        "connect" => Reason::Connect(failure.to_string()),
+        _ if matches!(failure.cause, Cause::LoginRefused(_)) => {
+            Reason::LoginRefused(failure.to_string())
+        }
+        _ => Reason::Protocol(failure.to_string()),
+    };
+    match failure.is_local_error() {
+        true => CheckError::Local(reason),
+        false if failure.was_answered() => CheckError::Failed(reason),
+        false => CheckError::NoResponse(reason),
+    }
 }
 
 /// Builds the error for a service that works but is unreachable for clients.
@@ -323,93 +411,6 @@ fn transport(protocol: Protocol) -> Transport {
     }
 }
 
-/// Returns the path of the file with the check's user name and password.
-fn login(check: &Check) -> Option<&str> {
-    match check {
-        Check::Ping => None,
-        Check::Service { options, .. } => options.login.as_deref(),
-    }
-}
-
-/// Returns the check of `service` at `port`, if it is built in and needs no login.
-pub(super) fn built_in(
-    config: &conf::Config,
-    service: &conf::Service,
-    port: u16,
-) -> Option<(BuiltInCheck, Options)> {
-    let mut blocks = config.user_checks.iter();
-    let block = blocks.find(|it| matches!(&service.agent, Agent::User(name) if *name == it.name));
-    let check = Check::Service {
-        agent: service.agent.clone(),
-        program: block.map(|it| it.check.clone()),
-        tls: service.tls,
-        options: service.agent_options.clone(),
-        protocol: service.protocol,
-        port,
-        service_port: port,
-    };
-    match runner(&check) {
-        Runner::BuiltIn(agent, options) if login(&check).is_none() => Some((agent, options)),
-        Runner::BuiltIn(..) | Runner::Program(_) => None,
-    }
-}
-
-/// Returns the built-in check that the configured name or program path refers to. If there is none,
-/// returns the external program.
-fn runner(check: &Check) -> Runner<'_> {
-    let Check::Service {
-        agent,
-        program,
-        tls,
-        options: configured,
-        protocol,
-        port,
-        service_port,
-    } = check
-    else {
-        // Callers handle pings themselves. A plain connect is a harmless default.
-        return Runner::BuiltIn(BuiltInCheck::Connect, Options::default());
-    };
-    let ours = match agent {
-        Agent::Http => Some(BuiltInCheck::Http),
-        Agent::Connect | Agent::None => Some(BuiltInCheck::Connect),
-        Agent::User(name) => match program {
-            None => BuiltInCheck::by_program(name),
-            Some(Program { path, .. }) => {
-                BuiltInCheck::by_program(path).filter(|_| is_built_in_program(path))
-            }
-        },
-    };
-    let agent = match (ours, program) {
-        (Some(agent), _) => agent,
-        (None, Some(program)) => return Runner::Program(program),
-        // Unreachable in practice, because validation rejects unknown check names.
-        (None, None) => return Runner::BuiltIn(BuiltInCheck::Connect, Options::default()),
-    };
-    let mut options = Options::usual(agent, transport(*protocol), *port);
-    options.tls = match tls {
-        Some(CheckTls::None) => Tls::None,
-        Some(CheckTls::Implicit) => Tls::Implicit,
-        Some(CheckTls::StartTls) => Tls::StartTls,
-        None if options.tls == Tls::None => Tls::usual(agent, transport(*protocol), *service_port),
-        None => options.tls,
-    };
-    options.server_name.clone_from(&configured.server_name);
-    if let Some(path) = &configured.path {
-        options.path.clone_from(path);
-    }
-    if let Some(Ok(expect)) = configured.expect.as_ref().map(|it| it.parse()) {
-        options.expect = expect;
-    }
-    let bytes = |text: &Option<String>| text.as_deref().and_then(conf::text_bytes);
-    options.send = bytes(&configured.send);
-    options.expect_text = match agent == BuiltInCheck::Connect {
-        true => bytes(&configured.expect),
-        false => bytes(&configured.expect_body),
-    };
-    Runner::BuiltIn(agent, options)
-}
-
 /// Derives a fixed offset within `interval` from `seed`, to spread many checks evenly over time.
 pub(super) fn phase(interval: Duration, seed: &impl std::hash::Hash) -> Duration {
     use std::hash::{DefaultHasher, Hasher};
@@ -424,11 +425,12 @@ pub(super) fn phase(interval: Duration, seed: &impl std::hash::Hash) -> Duration
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use conf::{AgentOptions, ForwardingMethod};
+    use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod};
+    use model::ids::ServerId;
 
     use super::*;
 
-    fn service_check(
+    pub(super) fn service_check(
         agent: Agent,
         program: Option<&str>,
         port: u16,
@@ -445,120 +447,6 @@ mod tests {
             protocol: Protocol::Tcp,
             port,
             service_port: port,
-        }
-    }
-
-    #[test]
-    fn https_is_checked_with_tls_at_another_port_too() {
-        let mut check = service_check(Agent::Http, None, 443, None);
-        if let Check::Service { port, .. } = &mut check {
-            *port = 8443;
-        }
-        let Runner::BuiltIn(_, options) = runner(&check) else {
-            panic!("{check:?} needs no program");
-        };
-        assert_eq!(options.tls, Tls::Implicit);
-    }
-
-    #[test]
-    fn checks_get_the_options_of_the_service() {
-        let mut check = service_check(Agent::Http, None, 443, None);
-        if let Check::Service { options, .. } = &mut check {
-            options.path = Some("/health".to_owned());
-            options.server_name = Some("www.my.org".to_owned());
-            options.expect = Some("2xx,401".to_owned());
-        }
-        let Runner::BuiltIn(_, options) = runner(&check) else {
-            panic!("a program")
-        };
-        assert_eq!(
-            (options.path.as_str(), options.server_name.as_deref()),
-            ("/health", Some("www.my.org"))
-        );
-        assert_eq!(options.expect.to_string(), "2xx,401");
-    }
-
-    #[test]
-    fn the_expected_text_is_that_of_the_check() {
-        for (agent, expected) in [(Agent::Connect, "200"), (Agent::Http, "is up")] {
-            let mut check = service_check(agent, None, 80, None);
-            if let Check::Service { options, .. } = &mut check {
-                options.send = Some(r"PING\n".to_owned());
-                options.expect = Some("200".to_owned());
-                options.expect_body = Some("\"is up\"".to_owned());
-            }
-            let Runner::BuiltIn(_, options) = runner(&check) else {
-                panic!("a program")
-            };
-            assert_eq!(options.send, Some(b"PING\n".to_vec()));
-            assert_eq!(options.expect_text, Some(expected.into()));
-        }
-    }
-
-    #[test]
-    fn built_in_checks_are_known_by_name_and_by_path() {
-        use BuiltInCheck::{Connect, Http, Imap, Smtp};
-        let user = |name: &str| Agent::User(name.to_owned());
-        let (smtp, imap) = (user("smtpAgent"), user("imapAgent"));
-        let (path, starttls) = (Some("/usr/bin/smtpAgent"), Some(CheckTls::StartTls));
-        for (agent, program, port, tls, expected) in [
-            (&Agent::Http, None, 80, None, (Http, Tls::None)),
-            (&Agent::Http, None, 443, None, (Http, Tls::Implicit)),
-            (&Agent::Connect, None, 7, None, (Connect, Tls::None)),
-            (&smtp, None, 25, None, (Smtp, Tls::None)),
-            (&user("mine"), path, 25, starttls, (Smtp, Tls::StartTls)),
-            (&imap, None, 993, None, (Imap, Tls::Implicit)),
-            (&imap, None, 993, Some(CheckTls::None), (Imap, Tls::None)),
-        ] {
-            match runner(&service_check(agent.clone(), program, port, tls)) {
-                Runner::BuiltIn(agent, options) => assert_eq!((agent, options.tls), expected),
-                Runner::Program(program) => panic!("{program:?}"),
-            }
-        }
-        for path in ["/opt/check-mail", "/opt/mine/smtpAgent", "/usr/bin/mine"] {
-            let foreign = service_check(user("smtpAgent"), Some(path), 25, None);
-            assert!(matches!(runner(&foreign), Runner::Program(program) if program.path == path));
-        }
-    }
-
-    /// The configuration validator has its own list of the built-in checks, which must match.
-    #[test]
-    fn the_model_knows_the_built_in_checks() {
-        let programs = BuiltInCheck::PROGRAMS;
-        assert_eq!(programs.map(|(name, _)| name), Agent::KNOWN_PROGRAMS);
-        let programs = programs.map(|(name, ours)| (Agent::User(name.to_owned()), ours));
-        let built_in = [
-            (Agent::Http, BuiltInCheck::Http),
-            (Agent::Connect, BuiltInCheck::Connect),
-        ];
-        for (configured, ours) in programs.into_iter().chain(built_in) {
-            assert_eq!(
-                configured.has_starttls(),
-                ours.has_starttls(),
-                "{configured:?}"
-            );
-            assert_eq!(
-                configured.is_tcp_only(),
-                ours.is_tcp_only(),
-                "{configured:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_check_over_udp_is_not_encrypted_whatever_its_port() {
-        let mut check = service_check(Agent::User("dnsAgent".to_owned()), None, 853, None);
-        for (over, expected) in [(Protocol::Tcp, Tls::Implicit), (Protocol::Udp, Tls::None)] {
-            if let Check::Service { protocol, .. } = &mut check {
-                *protocol = over;
-            }
-            match runner(&check) {
-                Runner::BuiltIn(BuiltInCheck::Dns, options) => {
-                    assert_eq!(options.tls, expected)
-                }
-                Runner::BuiltIn(agent, _) => panic!("{agent:?}"),
-                Runner::Program(program) => panic!("{program:?}"),
-            }
         }
     }
 
@@ -587,8 +475,11 @@ mod tests {
         Programs::new(&toml::from_str(settings).unwrap())
     }
 
-    fn local(check: Check, vip: Option<IpAddr>) -> CheckSpec {
+    pub(super) fn local(check: Check, vip: Option<IpAddr>) -> CheckSpec {
         CheckSpec {
+            target: CheckTarget::new(ServerId(1), "web"),
+            added: Vec::new(),
+            further: Vec::new(),
             address: std::net::Ipv4Addr::LOCALHOST.into(),
             vip,
             method: ForwardingMethod::Tunnel,
@@ -679,16 +570,19 @@ mod tests {
         assert!(bytes <= 512, "{bytes}");
     }
 
-    async fn run_locally(check: Check) -> Result<(), CheckError> {
+    pub(super) fn without_vips() -> Checks {
         let open = || unreachable!("no VIP is asked");
-        let checks = Checks::new(
+        Checks::new(
             Vec::new(),
             Arc::new(open),
             programs(),
             Pinger::default(),
             Arc::default(),
-        );
-        let spec = local(check, None);
+        )
+    }
+
+    async fn run_locally(check: Check) -> Result<(), CheckError> {
+        let (checks, spec) = (without_vips(), local(check, None));
         checks.check(&spec, &mut History::default()).await.map(drop)
     }
 
@@ -714,6 +608,20 @@ mod tests {
             matches!(&outcome, Err(CheckError::Failed(why)) if why.to_string().contains("/does/not/exist cannot be started")),
             "{outcome:?}"
         );
+    }
+
+    #[test]
+    fn a_refused_login_is_an_answer_of_its_own_kind() {
+        let expected = "OK".into();
+        let step = checks::Step {
+            name: "login",
+            expected,
+        };
+        let cause = Cause::LoginRefused("NO".to_owned());
+        let error = classify(&CheckFailure { step, cause }).at("tcp:143");
+        let text = "tcp:143: login: expected OK: the answer was NO".to_owned();
+        assert_eq!(error, CheckError::Failed(Reason::LoginRefused(text)));
+        assert!(error.was_answered());
     }
 
     #[test]

@@ -25,9 +25,26 @@ impl CheckError {
             reason,
             Reason::Protocol(_)
                 | Reason::Connect(_)
+                | Reason::LoginRefused(_)
+                | Reason::FurtherPort(_)
                 | Reason::WrongSource { .. }
                 | Reason::NotAtVip { .. }
         )
+    }
+
+    pub(super) const fn reason(&self) -> &Reason {
+        match self {
+            Self::Failed(reason) | Self::NoResponse(reason) | Self::Local(reason) => reason,
+        }
+    }
+
+    /// Names the port, such as `tcp:443`, for a target that has several checks.
+    pub(super) fn at(self, port: &str) -> Self {
+        match self {
+            Self::Failed(reason) => Self::Failed(reason.at(port)),
+            Self::NoResponse(reason) => Self::NoResponse(reason.at(port)),
+            Self::Local(reason) => Self::Local(reason.at(port)),
+        }
     }
 }
 
@@ -43,12 +60,21 @@ pub(super) enum Reason {
     Ping(String),
     #[error("agent-login={path}: {error}")]
     LoginUnreadable { path: String, error: String },
+    #[error("verify={path}: {error}")]
+    RootsUnreadable { path: String, error: String },
     /// A step of a built-in protocol check failed.
     #[error("{0}")]
     Protocol(String),
-    /// A built-in check could not open its TCP connection.
+    /// A built-in check could not open its TCP connection, or a one-way UDP port is closed.
     #[error("{0}")]
     Connect(String),
+    /// The server has refused the check's own login, which says nothing about its clients.
+    #[error("{0}")]
+    LoginRefused(String),
+    /// The server passes its check, but fails at another port of the service. ATMs may learn at
+    /// different times that other servers do better there.
+    #[error("{0}, unlike another server")]
+    FurtherPort(String),
     #[error("{path} cannot be started: {error}")]
     ProgramNotStarted { path: String, error: String },
     #[error("{path}: {exit}")]
@@ -68,4 +94,31 @@ pub(super) enum Reason {
         method: &'static str,
         cause: Box<Reason>,
     },
+}
+
+impl Reason {
+    fn at(self, port: &str) -> Self {
+        match self {
+            Self::Protocol(text) => Self::Protocol(format!("{port}: {text}")),
+            Self::Connect(text) => Self::Connect(format!("{port}: {text}")),
+            Self::LoginRefused(text) => Self::LoginRefused(format!("{port}: {text}")),
+            Self::WrongSource { .. } => Self::Protocol(format!("{port}: {self}")),
+            Self::ProgramFailed { path, exit } => {
+                let exit = format!("{port}: {exit}");
+                Self::ProgramFailed { path, exit }
+            }
+            Self::NotAtVip { vip, method, cause } => {
+                let cause = Box::new(cause.at(port));
+                Self::NotAtVip { vip, method, cause }
+            }
+            Self::PingNotPermitted
+            | Self::PingTimeout(_)
+            | Self::Ping(_)
+            | Self::LoginUnreadable { .. }
+            | Self::RootsUnreadable { .. }
+            | Self::FurtherPort(_)
+            | Self::ProgramNotStarted { .. }
+            | Self::NoRoute => self,
+        }
+    }
 }

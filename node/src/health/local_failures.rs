@@ -9,6 +9,7 @@ use model::health::judge::REPORT_INTERVAL;
 use model::health::{CheckTarget, HOST};
 use model::state::State;
 
+use super::error::Reason;
 use super::prober::Prober;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
@@ -29,7 +30,9 @@ pub(super) fn compare(
     let is_compared = node.has_leader() && !node.bypasses_log() && !prober.gets_no_reply();
     let (mut findings, mut vips) = (Vec::new(), BTreeSet::new());
     node.read(|state| {
-        let failures = prober.failures().filter(|_| is_compared);
+        // The ATMs learn at different times that another server is better at a further port.
+        let is_own = |reason: Option<&Reason>| !matches!(reason, Some(Reason::FurtherPort(_)));
+        let failures = prober.failures().filter(|it| is_compared && is_own(it.1));
         for (target, reason) in failures.filter(|(it, _)| !state.health().is_down(it)) {
             vips.extend(state.catalog().vips_of(target));
             if findings.len() < SUBJECTS_MAX {

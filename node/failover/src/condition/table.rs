@@ -243,6 +243,10 @@ kinds! {
         .says("{atm} cannot check {subject}: {detail}")
         .help("The ATM lacks a program, a permission or a route to the servers. See \
                [Health](operations/health.md).");
+    CertificateExpired = rule("server-certificate-expired", Warning)
+        .says("the certificate of {subject} at {detail} has expired: renew it")
+        .help("Clients that verify it fail. The server stays in rotation, unless the check has \
+               `verify=`. See [Certificates](operations/health.md#certificates).");
     ProgramRefused = rule("programs", Warning)
         .says("{atm} will not use {subject}")
         .help("`atmd.toml` does not allow that program or login file. See [Programs of your \
@@ -376,6 +380,10 @@ kinds! {
     NoProbePath = rule("probe-path", Advice)
         .says("{atm} checks services at the servers' own addresses, not at virtual ones: {detail}")
         .help("See [Health](operations/health.md).");
+    CertificateExpires = rule("server-certificate-expires", Advice)
+        .says("the certificate of {subject} at {detail}: renew it")
+        .help("A health check has seen a certificate that expires within 14 days. See \
+               [Certificates](operations/health.md#certificates).");
     BgpOnLink = rule("bgp-on-link", Advice)
         .says("{subject} has announce=bgp, but is on a network of the ATMs, whose hosts ask for \
                it by ARP and get no reply: use announce=arp, or an address outside that network")

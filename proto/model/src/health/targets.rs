@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
 
+use super::service_checks::ServiceChecks;
 use super::{CheckTarget, HOST};
 use crate::config::catalog::Catalog;
 use crate::config::entries::Current;
@@ -37,10 +38,24 @@ pub enum Check {
     },
 }
 
+/// A check from an `AddCheck` line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddedCheck {
+    pub check: Check,
+    /// False if it goes to the server's own address, even if the target has a VIP.
+    pub is_at_vip: bool,
+}
+
 /// The parameters of one target's checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckSpec {
+    pub target: CheckTarget,
     pub check: Check,
+    /// The checks that must pass as well.
+    pub added: Vec<AddedCheck>,
+    /// The checks of the service's other ports, in the same order for all its servers. A failure
+    /// there counts only if another server does better.
+    pub further: Vec<Check>,
     /// The server's own address.
     pub address: IpAddr,
     /// The VIP to send the check to. `None` means the server's own address.
@@ -62,6 +77,30 @@ impl CheckSpec {
     pub fn asks_the_same(&self, other: &Self) -> bool {
         (&self.check, self.address, self.vip, self.method)
             == (&other.check, other.address, other.vip, other.method)
+            && (&self.added, &self.further) == (&other.added, &other.further)
+    }
+
+    /// Returns the parameters of one of the added or further checks by itself.
+    #[must_use]
+    pub fn only(&self, check: &Check, is_at_vip: bool) -> Self {
+        Self {
+            target: self.target.clone(),
+            check: check.clone(),
+            added: Vec::new(),
+            further: Vec::new(),
+            vip: self.vip.filter(|_| is_at_vip),
+            ..*self
+        }
+    }
+
+    /// Returns true if the check passes without any reply: a plain `connect` over UDP.
+    #[must_use]
+    pub const fn is_one_way(&self) -> bool {
+        matches!(
+            &self.check,
+            Check::Service { agent: Agent::Connect, protocol: Protocol::Udp, options, .. }
+                if !options.exchanges_text()
+        )
     }
 
     /// Returns the text by which a standby is recognised, if the service has a single writer.
@@ -163,7 +202,10 @@ impl Catalog {
         let method = current.reached_by(known.method, known.address);
         if own.is_pinged && !services.is_empty() {
             let spec = CheckSpec {
+                target: CheckTarget::new(id, HOST),
                 check: Check::Ping,
+                added: Vec::new(),
+                further: Vec::new(),
                 address: known.address,
                 vip: None,
                 method,
@@ -174,34 +216,30 @@ impl Catalog {
             };
             found.insert(CheckTarget::new(id, HOST), spec);
         }
-        let checked = config
-            .services
-            .iter()
-            .filter(|service| services.contains(&service.name) && service.agent != Agent::None);
-        for service in checked {
-            let program = match &service.agent {
-                Agent::User(name) => {
-                    let mut programs = config.user_checks.iter();
-                    programs.find(|program| program.name == *name)
-                }
-                Agent::Http | Agent::Connect | Agent::None => None,
+        for service in &config.services {
+            if !services.contains(&service.name) {
+                continue;
+            }
+            let Some(checks) = ServiceChecks::new(config, service, known.port) else {
+                continue;
+            };
+            let is_fallback =
+                !service.fallbacks.is_empty() && self.is_only_fallback(id, &service.name);
+            let checks = match is_fallback {
+                true => checks.of_fallback(service, known.port),
+                false => checks,
             };
             // The VIPs are not configured on a NAT server, so it is checked at its own address.
-            let is_at_vips = config.is_checked_at_vips(service) && method != ForwardingMethod::Nat;
+            let is_at_vips = checks.is_at_vips && method != ForwardingMethod::Nat;
             let vips = match is_at_vips {
                 true => self.offers.vips(id, &service.name).collect(),
                 false => Vec::new(),
             };
             let spec = CheckSpec {
-                check: Check::Service {
-                    agent: service.agent.clone(),
-                    program: program.map(|program| program.check.clone()),
-                    tls: service.tls,
-                    options: service.agent_options.clone(),
-                    protocol: service.protocol,
-                    port: service.checked_port(known.port),
-                    service_port: service.checked_port(None),
-                },
+                target: CheckTarget::new(id, &service.name),
+                check: checks.own,
+                added: checks.added,
+                further: checks.further,
                 address: known.address,
                 vip: None,
                 method,
@@ -210,17 +248,22 @@ impl Catalog {
                 rise: pool.rise,
                 fall: pool.fall,
             };
-            let target = CheckTarget::new(id, &service.name);
             if vips.is_empty() {
-                found.insert(target, spec);
+                found.insert(spec.target.clone(), spec);
                 continue;
             }
             found.extend(vips.into_iter().map(|vip| {
-                let (mut target, mut spec) = (target.clone(), spec.clone());
-                (target.vip, spec.vip) = (Some(vip), Some(vip));
-                (target, spec)
+                let mut spec = spec.clone();
+                (spec.target.vip, spec.vip) = (Some(vip), Some(vip));
+                (spec.target.clone(), spec)
             }));
         }
         found
+    }
+
+    /// Returns true if a server is a sorry server of a service, and in none of its pools.
+    fn is_only_fallback(&self, id: ServerId, service: &str) -> bool {
+        let mut groups = self.offers.groups_of(id).filter(|it| it.name == service);
+        groups.all(|it| it.fallbacks.contains(&id) && it.weights.iter().all(|it| it.0 != id))
     }
 }
