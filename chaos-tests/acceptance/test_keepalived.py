@@ -130,7 +130,9 @@ SCENARIOS = {
          replace_step("kill 2", {VIP: MOVES[VIP]})}),
     "file": Scenario(
         "track_file it {;file DIR/own/level;};" + instance(NOTIFY, "track_file {;it weight 0;}"),
-        "level 1 1", {"TODO: Left out: `Track program` can run": replace_step("level 1 1", STAYS)}),
+        "level 1 1",
+        {"TODO: Left out: nothing watches this. `Track program` can run":
+         replace_step("level 1 1", STAYS)}),
     "link": Scenario(instance(NOTIFY, TRUNK), "down 1 trunk0, up 1 trunk0, down 1 eth0, up 1 eth0"),
     # There is no script, because ATM only sometimes reports BACKUP between FAULT and MASTER.
     "link that fails everywhere": Scenario(instance(TRUNK),
