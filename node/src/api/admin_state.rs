@@ -132,7 +132,7 @@ fn keep_last_server(before: &State, server: &str, change: &Control) -> Result<()
     lost_service(before, &after).map_or(Ok(()), |service| {
         Err(Status::failed_precondition(format!(
             "{server} is the last server that takes new connections of {service}: enable another \
-             one first, or use --force"
+             one first, or let an operator use --force"
         )))
     })
 }

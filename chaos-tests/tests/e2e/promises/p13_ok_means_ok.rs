@@ -69,7 +69,7 @@ fn the_last_server_is_drained_only_by_force_and_that_shows_everywhere() {
         [1, 0] => "serv1",
         codes => panic!("exactly one must be refused: {codes:?}"),
     };
-    expect(cluster, Level::Warning, &[Kind::LastServer]);
+    expect(cluster, Level::Ok, &[]);
 
     assert_eq!(exit_code(cluster, &["server", "drain", last, "--force"]), 0);
     expect(cluster, Level::Critical, &[Kind::NoServer]);

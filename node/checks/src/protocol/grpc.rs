@@ -46,7 +46,7 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
     builder.max_header_list_size(HEADER_BYTES_MAX);
     let handshake = builder.handshake(connection.stream(&CALL)?).await;
     let (sender, driver) = handshake.map_err(|error| CALL.failed(cause_of(error)))?;
-    let (mut driver, mut call) = (pin!(driver), pin!(call(sender, request, service)));
+    let (mut driver, mut call) = (Box::pin(driver), pin!(call(sender, request, service)));
     let outcome = tokio::select! {
         outcome = &mut call => {
             *progress.silence_passes.lock() = outcome.is_ok();
@@ -54,8 +54,11 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
             outcome
         }
         // A server that is shutting down may reply, and then close at once. The call has the reply
-        // or the error.
-        _ = &mut driver => call.await,
+        // or the error. After a failed write, only the end of the connection wakes it.
+        _ = &mut driver => {
+            drop(driver);
+            call.await
+        }
     };
     outcome.map_err(|cause| CALL.failed(cause))
 }

@@ -44,7 +44,7 @@ pub(super) async fn exchange(
 }
 
 /// Returns a line's reply code and whether the line is the last of its reply.
-fn parse(line: &[u8]) -> Option<(u16, bool)> {
+pub(super) fn parse(line: &[u8]) -> Option<(u16, bool)> {
     let [
         hundreds @ b'1'..=b'5',
         tens @ b'0'..=b'9',

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::reply::{Form, exchange};
+use super::reply::{Form, exchange, parse};
 use crate::connection::CheckSession;
 use crate::failure::{Cause, CheckFailure, Step};
 use crate::options::Tls;
@@ -18,8 +18,13 @@ const MAIL: Step = Step::new("MAIL", "room for a message");
 
 pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
     let options = connection.options;
-    exchange(connection, &GREETING, b"", FORM, &[220]).await?;
-    hello(connection).await?;
+    greeting(connection).await?;
+    let needs_session = options.tls == Tls::StartTls || options.login.is_some();
+    match hello(connection).await {
+        // A working server may have a policy against the check's name, or its address.
+        Err(failure) if !needs_session && replied(&failure, is_policy) => return Ok(()),
+        other => other?,
+    }
     if options.tls == Tls::StartTls {
         exchange(connection, &STARTTLS, b"STARTTLS\r\n", FORM, &[220]).await?;
         connection.encrypt().await?;
@@ -34,9 +39,24 @@ pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), C
     ask_for_room(connection).await
 }
 
+/// Reads the greeting. Postfix's postscreen sends its first line, and lets a stranger wait 6 s for
+/// the last. Nothing may be sent meanwhile, so silence after that line passes.
+async fn greeting(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    loop {
+        let line = connection.line(&GREETING).await?;
+        let Some((220, is_last)) = parse(&line) else {
+            return Err(GREETING.answered(&line));
+        };
+        *connection.progress.silence_passes.lock() = !is_last;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
 /// Begins a mail without recipients, which QUIT discards (RFC 5321 §4.1.1.10).
 ///
-/// Only a lack of space fails. A healthy server may demand TLS or a login first, refuse the null
+/// Only a fault of the server fails. A healthy server may demand TLS or a login first, refuse the null
 /// sender, limit this host's rate, delay its reply or hang up.
 async fn ask_for_room(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
     *connection.progress.silence_passes.lock() = true;
@@ -44,21 +64,30 @@ async fn ask_for_room(connection: &mut CheckSession<'_>) -> Result<(), CheckFail
     let reply = exchange(connection, &MAIL, b"MAIL FROM:<>\r\n", FORM, &[250]).await;
     connection.parting.clear();
     match reply {
-        Err(failure) if matches!(&failure.cause, Cause::Response(it) if is_full(it)) => {
-            Err(failure)
-        }
+        Err(failure) if replied(&failure, is_broken) => Err(failure),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// 452 is "insufficient system storage" (RFC 5321 §4.2.2), unless an enhanced code blames a policy.
-/// 4.3.1 is "mail system full" (RFC 3463 §3.4, §3.8).
-fn is_full(quoted_reply: &str) -> bool {
-    let mut words = quoted_reply.trim_matches('"').split([' ', '-']);
-    match (words.next(), words.next().unwrap_or_default()) {
-        (Some("452"), enhanced) => !enhanced.starts_with("4.7."),
-        (_, enhanced) => enhanced == "4.3.1",
-    }
+/// Returns whether the server has replied with a code and an enhanced code that `matches`.
+fn replied(failure: &CheckFailure, matches: fn(&str, &str) -> bool) -> bool {
+    let Cause::Response(quoted) = &failure.cause else {
+        return false;
+    };
+    let mut words = quoted.trim_matches('"').split([' ', '-']);
+    let mut next = || words.next().unwrap_or_default();
+    matches(next(), next())
+}
+
+/// 451 is a "local error in processing", such as a dead milter. 452 is "insufficient system
+/// storage" (RFC 5321 §4.2.2), unless an enhanced code blames a policy. 4.3.1 is "mail system full"
+/// (RFC 3463 §3.4, §3.8).
+fn is_broken(code: &str, enhanced: &str) -> bool {
+    code == "451" || (code == "452" && !enhanced.starts_with("4.7.")) || enhanced == "4.3.1"
+}
+
+fn is_policy(_code: &str, enhanced: &str) -> bool {
+    enhanced.starts_with("5.7.")
 }
 
 /// Sends EHLO, and falls back to HELO if the server does not support it (RFC 5321 §3.2).

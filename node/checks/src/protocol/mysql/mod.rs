@@ -22,9 +22,10 @@ const COM_QUERY: u8 = 3;
 
 /// The errors that concern only the check's own account or host: no access to the database, access
 /// denied (twice), host blocked, host not allowed, unsupported plugin, password expired (twice),
-/// account locked (twice) and TLS required.
-const REFUSALS: [u16; 11] = [
-    1044, 1045, 1698, 1129, 1130, 1251, 1820, 1862, 3118, 4151, 3159,
+/// account locked (twice), TLS required, and plugin not loaded. MySQL gives an unknown user a
+/// random plugin, which 8.4 may have switched off.
+const REFUSALS: [u16; 12] = [
+    1044, 1045, 1698, 1129, 1130, 1251, 1820, 1862, 3118, 4151, 3159, 1524,
 ];
 
 pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
@@ -151,8 +152,8 @@ impl<'c, 'p> Session<'c, 'p> {
                     let proof = password.and_then(|it| challenge.prove(it));
                     if password.is_some() && proof.is_none() {
                         obstacle = Some(format!(
-                            "the account has the plugin {}: use mysql_native_password or \
-                             {CACHING_SHA2}",
+                            "the account is missing or has the plugin {}: use \
+                             mysql_native_password or {CACHING_SHA2}",
                             quoted(challenge.plugin.as_bytes())
                         ));
                     }
@@ -163,7 +164,9 @@ impl<'c, 'p> Session<'c, 'p> {
                 // The server has no cached hash.
                 ([1, 4], Some(password)) if is_private => Some([password, "\0"].concat().into()),
                 ([1, 4], Some(_)) => {
-                    obstacle = Some(format!("{CACHING_SHA2} needs TLS: add tls=starttls"));
+                    obstacle = Some(format!(
+                        "{CACHING_SHA2} needs TLS, which the server does not offer"
+                    ));
                     Some(vec![0])
                 }
                 (_, _) => Some(challenge.no_password()),

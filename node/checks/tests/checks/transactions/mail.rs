@@ -236,7 +236,28 @@ async fn silence_after_the_goodbye_decides_nothing() {
 }
 
 #[tokio::test]
-async fn only_a_lack_of_space_fails_a_mail() {
+async fn a_greeting_that_postscreen_delays_passes_and_gets_no_early_command() {
+    let (options, limit) = (Options::default(), Duration::from_millis(500));
+    for (script, passes) in [
+        ("S: 220-mail.example ESMTP Postfix", true),
+        (
+            "S: 220-mail.example ESMTP Postfix | S: 220 mail.example | C: EHLO",
+            false,
+        ),
+        (
+            "S: 220-mail.example ESMTP Postfix | S: 521 5.7.1 blocked",
+            false,
+        ),
+    ] {
+        let server = Scripted::start(transcript(script)).await;
+        let outcome = check_within(Smtp, &server.target, &options, limit).await;
+        assert_eq!(outcome.is_ok(), passes, "{script}");
+        assert!(!passes || server.received().await.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn only_a_fault_of_the_server_fails_a_mail() {
     let replying = |reply| {
         [
             transcript("S: 220 | C: EHLO | S: 250 | C: MAIL FROM:<>"),
@@ -249,6 +270,15 @@ async fn only_a_lack_of_space_fails_a_mail() {
             "postfix",
             replying("S: 452 4.3.1 Insufficient system storage"),
             r#"MAIL: expected room for a message: the answer was "452 4.3.1 Insufficient"#,
+        ),
+        failing(
+            "a dead milter",
+            replying("S: 451 4.7.1 Service unavailable"),
+            "451",
+        ),
+        healthy(
+            "a policy against address literals",
+            transcript("S: 220 | C: EHLO | S: 554 5.7.1 Helo command rejected | C: QUIT | close"),
         ),
         failing("exim", replying("S: 452 Space shortage"), "452"),
         failing(

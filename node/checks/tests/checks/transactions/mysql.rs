@@ -142,7 +142,7 @@ async fn with_a_login() {
         failing(
             "an unknown plugin",
             native(ed25519),
-            "the account has the plugin",
+            "the account is missing or has the plugin",
         ),
         failing("outside its cluster", native(galera), "error 1047"),
         failing(
@@ -170,9 +170,14 @@ async fn without_a_login_a_second_connection_finds_a_full_server() {
             error(2, 1045, "denied"),
         ]
     };
+    let decoy = || {
+        let refusal = error(2, 1524, "Plugin 'mysql_native_password' is not loaded");
+        vec![greeting(NATIVE, false), stranger(), refusal]
+    };
     let full = || vec![error(0, 1040, "Too many connections")];
     for (case, scripts, failure) in [
         ("room", vec![denied(), denied()], None),
+        ("MySQL 8.4", vec![decoy(), decoy()], None),
         (
             "no account for this host",
             vec![vec![error(0, 1130, "not allowed")]],
