@@ -1,9 +1,10 @@
-//! Disables the lines of a `virtual_server` that keepalived ignores because of where they stand.
+//! Disables the lines that keepalived ignores because of where they stand, or of a typing error.
 //!
-//! A word that keepalived knows nowhere is left alone, because a fork or a later version may know
-//! it.
+//! Any other word that keepalived knows nowhere is left alone, because a fork or a later version
+//! may know it.
 
 use std::mem;
+use std::net::IpAddr;
 
 use crate::statement::Statement;
 
@@ -60,9 +61,20 @@ const BLOCKS: [(&str, &[&str]); 6] = [
 
 /// Edits the tree of a keepalived.conf. Call this before any lookup in it.
 pub(crate) fn disable(root: &mut Statement) {
-    let services = root.block.iter_mut();
-    for service in services.filter(|it| it.word(0) == "virtual_server") {
-        disable_within(service);
+    for outer in &mut root.block {
+        match outer.word(0) {
+            "virtual_server" => disable_within(outer),
+            "global_defs" | "vrrp_instance" => disable_assignments(outer),
+            _ => {}
+        }
+    }
+}
+
+fn disable_assignments(outer: &mut Statement) {
+    for line in &mut outer.block {
+        if line.word(0).contains('=') {
+            line.ignore("keepalived needs a space instead of =, and ignored this");
+        }
     }
 }
 
@@ -73,6 +85,12 @@ fn disable_within(outer: &mut Statement) {
     if outer.word(0) == "SMTP_CHECK" {
         unwrap_host(outer);
     }
+    let has_address = outer.word(1).parse::<IpAddr>().is_ok();
+    if outer.word(0).ends_with("_server") && has_address && outer.words.len() > 3 {
+        outer.words.truncate(3);
+        outer.note("Left out in part: keepalived ignored the words after the port.");
+    }
+    disable_assignments(outer);
     let is_among = |lists: &[&str], keyword: &str| lists.iter().any(|list| has(list, keyword));
     for line in &mut outer.block {
         let keyword = line.word(0);
@@ -80,6 +98,8 @@ fn disable_within(outer: &mut Statement) {
             !is_among(known, keyword) && BLOCKS.iter().any(|(_, other)| is_among(other, keyword));
         if is_misplaced && line.block.is_empty() {
             line.ignore("keepalived does not know this word in this block, and ignored it");
+        } else if line.block.is_empty() && is_misspelt(known, keyword) {
+            line.ignore("this word is misspelt, so keepalived ignored it");
         } else {
             disable_within(line);
         }
@@ -105,6 +125,17 @@ fn unwrap_host(check: &mut Statement) {
             .block
             .extend(hosts.into_iter().flat_map(|it| it.block));
     }
+}
+
+/// Returns true if `word` is one of the `known` keywords with its letters in another order.
+fn is_misspelt(known: &[&str], word: &str) -> bool {
+    let sort = |word: &str| {
+        let mut letters = word.as_bytes().to_vec();
+        letters.sort_unstable();
+        letters
+    };
+    let mut keywords = known.iter().flat_map(|list| list.split(' '));
+    keywords.any(|it| it.len() == word.len() && it != word && sort(it) == sort(word))
 }
 
 fn has(list: &str, keyword: &str) -> bool {

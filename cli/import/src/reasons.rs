@@ -154,7 +154,13 @@ pub(crate) fn is_not_needed(statement: &Statement) -> bool {
     is_off
         || (is_empty && keyword.starts_with("static_"))
         || keyword == "virtual_server_group"
-        || (parse_name(keyword).is_some() && NOT_NEEDED.split(' ').any(matches))
+        || (parse_name(keyword).is_some()
+            && (NOT_NEEDED.split(' ').any(matches) || is_idle_block(statement)))
+}
+
+/// Returns true for a misspelt `global_defs` whose lines are all not needed.
+fn is_idle_block(statement: &Statement) -> bool {
+    statement.word(0).ends_with("_defs") && statement.block.iter().all(is_not_needed)
 }
 
 /// Returns what is lost with a statement, and the remedy.
