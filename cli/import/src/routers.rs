@@ -266,7 +266,13 @@ pub(crate) fn write_timing(routers: &[Router<'_>]) -> String {
     text += &format!("  HeartBeatDelay {}\n", format_millis(delay));
     let count = first.get("down_timer_adverts", number(2, 100)).unwrap_or(3);
     text += &format!("  MaxLostHeartbeats {count}\n");
-    if let Some(delay @ 100..) = first.get("garp_master_refresh", millis(0, u128::MAX)) {
+    let mut globals = routers.iter().flat_map(|it| it.root().list("global_defs"));
+    let refresh = first
+        .get("garp_master_refresh", millis(0, u128::MAX))
+        .or_else(|| {
+            globals.find_map(|it| it.get("vrrp_garp_master_refresh", millis(0, u128::MAX)))
+        });
+    if let Some(delay @ 100..) = refresh {
         // Announcing more often does no harm.
         text += &format!("  SendArpDelay {}\n", format_millis(delay.min(3_600_000)));
     }

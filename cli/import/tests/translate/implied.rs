@@ -152,6 +152,8 @@ const KEEPALIVED: &[Row] = &[
         "bal_defs {;router_id a;};WEB REAL };}", 0, &["bal_defs"]),
     ("or more than that",
         "bal_defs {;router_id a;lvs_timeouts tcp 9;};WEB REAL };}", 1, &["bal_defs"]),
+    ("the global interval of announcements is the default of the instances",
+        "global_defs {;vrrp_garp_master_refresh 5;};WEB REAL };}", 0, &["SendArpDelay 5s"]),
     ("a brace needs a space before it",
         "WEB REAL TCP_CHECK{;};};}", 1, &["tcp:80 connect", "without a space"]),
     ("a quorum of 1 is the default",
