@@ -71,9 +71,9 @@ pub(super) async fn change(
 
 /// The caller has chosen no revision, so it may simply repeat its call.
 fn retry_if_outdated(status: Status) -> Status {
-    match status.code() {
-        tonic::Code::Aborted => errors::try_again("another change came first"),
-        _ => status,
+    match status.code() == tonic::Code::Aborted {
+        true => errors::try_again("another change came first"),
+        false => status,
     }
 }
 
@@ -122,12 +122,13 @@ async fn remove(api: &Api, name: &str) -> Result<(), Status> {
     };
     // The errors of a configuration quote its lines, which a server may not read.
     let applied = config::apply_config(api, request).await;
-    applied.map(drop).map_err(|status| match status.code() {
-        tonic::Code::InvalidArgument => Status::failed_precondition(format!(
+    let is_invalid = |status: &Status| status.code() == tonic::Code::InvalidArgument;
+    applied.map(drop).map_err(|status| match is_invalid(&status) {
+        true => Status::failed_precondition(format!(
             "the configuration is not valid without {name}: try `atmctl server remove {name}` on \
              an ATM"
         )),
-        _ => status,
+        false => status,
     })
 }
 

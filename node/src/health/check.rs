@@ -198,10 +198,13 @@ impl Checks {
         history: &mut History,
     ) -> Result<Option<Role>, CheckError> {
         history.passed_at_vip = false;
-        match self.way(spec).await {
-            way if spec.is_one_way() => Box::pin(self.check_one_way(spec, way, history)).await,
+        let way = self.way(spec).await;
+        if spec.is_one_way() {
+            return Box::pin(self.check_one_way(spec, way, history)).await;
+        }
+        match way {
             Way::Vip { vip, at } => Box::pin(self.check_at_vip(spec, (vip, at), history)).await,
-            way @ (Way::Own | Way::Control) => {
+            Way::Own | Way::Control => {
                 Box::pin(self.ask(spec, way, spec.timeout, &mut history.is_slow)).await
             }
         }

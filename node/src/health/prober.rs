@@ -337,6 +337,10 @@ impl Prober {
     }
 
     /// Returns how the latest check of `target` has failed, if it has.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "only the named causes may excuse a server"
+    )]
     pub(super) fn failure(&self, target: &CheckTarget) -> Option<Failure> {
         let found = self.found.get(target)?;
         Some(match found.reason.as_ref()? {
