@@ -6,7 +6,7 @@ use dataplane_wire::ethernet::Ethernet;
 use model::planted::{self, Bug};
 
 use crate::IfaceId;
-use crate::neighbour::ifaces::L2Peer;
+use crate::link::L2Peer;
 
 /// A frame for a VIP is dropped if it waited longer than this in the socket.
 ///

@@ -23,8 +23,8 @@ use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::lease::Lease;
 use model::planted::{self, Bug};
 
+use crate::link::L2Hop;
 use crate::neighbour::UNRESOLVED;
-use crate::neighbour::ifaces::L2Hop;
 use crate::table::services::ServiceTable;
 use crate::{
     Counters, DatagramKey, DropReason, Event, FlowKey, IfaceId, Interface, MacAddr, Sink, TsoParams,

@@ -12,6 +12,7 @@ mod affinity;
 mod announce;
 mod conntrack;
 mod counters;
+mod flow;
 mod forwarder;
 mod fragments;
 mod frame;
@@ -19,6 +20,7 @@ mod gate;
 mod hashing;
 mod icmp;
 mod limiter;
+mod link;
 mod nat;
 mod neighbour;
 mod offload;
@@ -31,6 +33,7 @@ mod sink;
 mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod tracker;
 mod transport;
 mod verdict;
 #[cfg(test)]
@@ -46,28 +49,28 @@ pub use counters::traffic::{Traffic, Volume};
 pub use counters::{Counters, Event};
 pub use dataplane_wire::beacon::Rank;
 pub use dataplane_wire::{MacAddr, Malformed};
+pub use flow::{FiveTuple, FlowLabels};
 pub use forwarder::Forwarder;
 pub use forwarder::replacement::Replacement;
 pub use fragments::DatagramKey;
 pub use frame::{Checksum, FRAME_AGE_MAX, Frame, Gso, Offload, TsoParams};
 pub use hashing::HashSeed;
+pub use link::{Hop, IfaceId, Interface};
 pub use model::lease::Lease;
-pub use nat::five_tuple::{FiveTuple, readdress};
+pub use nat::five_tuple::readdress;
 pub use neighbour::atms::{Claimant, OtherAtms, Owners};
-pub use neighbour::ifaces::{Hop, IfaceId};
 pub use neighbour::loss::Loss;
 pub use neighbour::probe::Silence;
 pub use offload::ClusterAddresses;
 pub use offload::fast_path::{FastPath, FlowEntry, FlowKey};
 pub use offload::hashing_maps::{CachedClient, HashingMaps, Report};
 pub use outliers::Outlier;
-pub use pipeline::FlowLabels;
-pub use pipeline::server_sockets::ServerSockets;
 pub use scheduler::hashing_table::HashingTable;
 pub use sink::Sink;
 pub use table::hash_tables::HashTables;
 pub use table::{
-    AwaitingFirewall, ForwardingTable, Interface, Limits, NetworkSet, NextHop, RealServer, Roles,
+    AwaitingFirewall, ForwardingTable, Limits, NetworkSet, NextHop, RealServer, Roles,
     VirtualService,
 };
+pub use tracker::server_sockets::ServerSockets;
 pub use verdict::{DropReason, Verdict};

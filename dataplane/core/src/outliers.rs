@@ -11,7 +11,7 @@ use std::time::Duration;
 use model::Instant;
 use model::ids::{ServerId, VirtualServiceId};
 
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 
 /// The number of repeated SYNs, with no handshake in between, that make a server suspect.
 const REPEATS_MIN: u32 = 3;

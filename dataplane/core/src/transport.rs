@@ -9,7 +9,6 @@ use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::udp::Udp;
 
 use crate::DropReason;
-use crate::conntrack::SegmentKind;
 
 /// The parsed header of a TCP segment or a UDP datagram.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +25,19 @@ pub(crate) struct Segment {
     pub(crate) opens: bool,
     /// Set for a SYN-ACK.
     pub(crate) accepts: bool,
+}
+
+/// The properties of a packet that drive the state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SegmentKind {
+    /// A UDP datagram, or a TCP segment without data, which may also follow a FIN.
+    Ack,
+    /// TCP data, with the sequence number of the byte after it.
+    Data(u32),
+    Syn,
+    /// A FIN, with its sequence number.
+    Fin(u32),
+    Reset,
 }
 
 impl Segment {

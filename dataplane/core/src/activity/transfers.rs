@@ -11,8 +11,8 @@ use model::Instant;
 use model::ids::ServerId;
 
 use super::Series;
-use crate::conntrack::{Flow, SegmentKind};
-use crate::transport::Segment;
+use crate::flow::Flow;
+use crate::transport::{Segment, SegmentKind};
 
 /// The least time between two samples of one service, and of one of its servers.
 const SERVICE_INTERVAL: Duration = Duration::from_millis(100);

@@ -16,8 +16,8 @@ use model::ids::{Epoch, VirtualServiceId};
 
 use super::recorder::has_bypassed_log;
 use crate::conntrack::Connections;
-use crate::pipeline::track::Context;
 use crate::table::services::CompiledService;
+use crate::tracker::context::Context;
 
 /// The accounts of some services.
 #[derive(Debug, Default)]

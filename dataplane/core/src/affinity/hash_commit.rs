@@ -12,8 +12,8 @@ use super::exclusive::Exclusive;
 use crate::Sink;
 use crate::conntrack::{Connections, SyncEvent};
 use crate::gate::TxPermit;
-use crate::pipeline::track::Context;
 use crate::table::hashing::{HashCommit, ServiceHashing};
+use crate::tracker::context::Context;
 
 /// The time between two passes over the long-lived connections. The records of one pass share a
 /// log entry, and so a page on each disk.

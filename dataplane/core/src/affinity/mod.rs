@@ -24,11 +24,12 @@ use model::ids::{ServerId, VirtualServiceId};
 use recorder::Recorder;
 
 use self::sweeper::Sweeper;
-use crate::conntrack::{Connections, ExpiryOwner, Flow};
+use crate::conntrack::{Connections, ExpiryOwner};
+use crate::flow::Flow;
 use crate::frame::FrameInfo;
 use crate::gate::Gate;
-use crate::pipeline::track::Context;
 use crate::table::services::CompiledService;
+use crate::tracker::context::Context;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
 

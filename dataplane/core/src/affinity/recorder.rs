@@ -16,10 +16,11 @@ use model::planted::{self, Bug};
 use super::ecmp::records::Waits;
 use super::exclusive::Exclusive;
 use crate::Sink;
-use crate::conntrack::{Connection, ECMP_HOLD_MAX, Flow, SyncEvent, SyncState};
-use crate::pipeline::track::Context;
+use crate::conntrack::{Connection, ECMP_HOLD_MAX, SyncEvent, SyncState};
+use crate::flow::Flow;
 use crate::table::hashing::ServiceHashing;
 use crate::table::services::ServiceTable;
+use crate::tracker::context::Context;
 
 /// The number of entries examined per call, which takes about 100 µs.
 const SLICE: usize = 512;

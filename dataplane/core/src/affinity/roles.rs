@@ -12,8 +12,8 @@ use model::ids::VirtualServiceId;
 use super::Affinity;
 use crate::DropReason;
 use crate::conntrack::{ExpiryOwner, ExpiryOwners};
-use crate::pipeline::track::Context;
 use crate::table::services::ServiceTable;
+use crate::tracker::context::Context;
 
 impl Affinity {
     /// Applies the role changes between `old` and the installed table. Returns the addresses that

@@ -6,10 +6,11 @@ use model::ids::ServerId;
 use model::planted::{self, Bug};
 
 use super::Decision;
-use crate::conntrack::{Admission, Connection, Connections, Flow, SegmentKind};
-use crate::pipeline::track::Context;
+use crate::conntrack::{Admission, Connection, Connections};
+use crate::flow::Flow;
 use crate::table::services::{CompiledService, ServiceTable};
-use crate::transport::Segment;
+use crate::tracker::context::Context;
+use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, FlowKey, nat};
 
 /// Returns a sticky client's server if it is healthy, and otherwise the scheduler's choice.

@@ -14,8 +14,8 @@ use model::planted::{self, Bug};
 
 use crate::Sink;
 use crate::gate::TxPermit;
-use crate::pipeline::track::Context;
 use crate::table::hashing::ServiceHashing;
+use crate::tracker::context::Context;
 
 /// The time between two sweeps. A client that has moved waits for records until it has a new stored
 /// server.

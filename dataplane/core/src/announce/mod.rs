@@ -22,8 +22,9 @@ use model::Instant;
 
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::Gate;
+use crate::link::L2Peer;
 use crate::neighbour::budget::PATIENCE;
-use crate::neighbour::ifaces::{Ifaces, L2Peer, Nic};
+use crate::neighbour::ifaces::{Ifaces, Nic};
 use crate::table::services::ServiceTable;
 use crate::{
     Claimant, Conflict, Counters, DropReason, Event, IfaceId, Lease, MacAddr, Sink, Verdict,

@@ -15,8 +15,9 @@ use model::planted::{self, Bug};
 use super::foreign_clusters::ForeignClusters;
 use crate::counters::{Counters, Event};
 use crate::gate::TxPermit;
+use crate::link::L2Peer;
 use crate::neighbour::budget::{self, PATIENCE};
-use crate::neighbour::ifaces::{Ifaces, L2Peer};
+use crate::neighbour::ifaces::Ifaces;
 use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
 

@@ -16,8 +16,9 @@ use model::ids::VirtualServiceId;
 use super::doubt::{Doubt, Standing};
 use super::entry::FlowState;
 use super::inquiry::Inquiry;
-use super::{Connections, Entries, Flow};
+use super::{Connections, Entries};
 use crate::DropReason;
+use crate::flow::Flow;
 
 /// The number of entries counted in one scan step, which takes about 100 µs.
 const SLICE: u32 = 256;

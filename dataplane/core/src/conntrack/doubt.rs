@@ -5,8 +5,9 @@
 
 use conf::Protocol;
 
-use super::entry::{FlowState, SegmentKind};
+use super::entry::FlowState;
 use super::{Connection, Connections};
+use crate::transport::SegmentKind;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Doubt {

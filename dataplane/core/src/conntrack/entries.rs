@@ -7,8 +7,9 @@ use model::Instant;
 use model::connections::ConnectionKey;
 use model::ids::ServerId;
 
-use super::{Connection, Flow, FlowState, Index, Paged, Trust};
+use super::{Connection, FlowState, Index, Paged, Trust};
 use crate::HashSeed;
+use crate::flow::Flow;
 
 /// The resolution of a connection's age. A 32-bit tick count wraps after 13 years.
 pub(super) const TICK: Duration = Duration::from_millis(100);

@@ -1,13 +1,12 @@
 //! One entry of the connection table: its key and its state machine.
 
-use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use conf::Protocol;
 use model::Instant;
+use model::connections::Binding;
 use model::connections::ecmp::RefSet;
 use model::connections::phase::Phase;
-use model::connections::{Binding, ConnectionKey};
 use model::ha::node_leases::LAG_MAX;
 use model::ids::{ServerId, VirtualServiceId};
 
@@ -18,8 +17,9 @@ use super::sync::SyncState;
 use super::wheel::ExpiryQueue;
 use crate::DropReason;
 use crate::conntrack::packed::Packed;
+use crate::flow::{Flow, REPEAT_WINDOW};
 use crate::offload::fast_path::EntryOwner;
-use crate::table::hashing::REPEAT_WINDOW;
+use crate::transport::SegmentKind;
 
 /// How long a connection's first packets may wait for its sync record. After 1 s the client
 /// retransmits its SYN (RFC 6298 §2.1), which starts a new attempt.
@@ -47,77 +47,6 @@ pub(super) const GRACE: Duration = Duration::from_secs(1);
 /// A half-closed connection counts towards its client's limit for this long after its last packet.
 /// This covers a running download, whose acknowledgements are less than one round trip apart.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
-
-/// The key of a connection: client address and port, VIP port and virtual service, packed into
-/// three words for fast hashing.
-///
-/// IPv4 addresses are stored IPv4-mapped (RFC 4291 §2.5.5.2). They cannot collide with IPv6
-/// clients, because a service has one VIP and so one family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Flow {
-    high: u64,
-    low: u64,
-    /// The VIP port, the client port and the service, in the low 48 bits. Equal-sized words avoid
-    /// store-forwarding stalls; see `pipeline`.
-    end: u64,
-}
-
-impl Flow {
-    pub(crate) fn new(client: IpAddr, port: u16, service: VirtualServiceId, vip_port: u16) -> Self {
-        let bytes = match client {
-            IpAddr::V4(v4) => v4.to_ipv6_mapped(),
-            IpAddr::V6(v6) => v6,
-        }
-        .octets();
-        let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = bytes;
-        Self {
-            high: u64::from_be_bytes([a, b, c, d, e, f, g, h]),
-            low: u64::from_be_bytes([i, j, k, l, m, n, o, p]),
-            end: u64::from(vip_port) << 32 | u64::from(port) << 16 | u64::from(service.0),
-        }
-    }
-
-    pub(crate) fn from_key(key: &ConnectionKey) -> Self {
-        Self::new(key.client, key.port, key.service, key.vip_port)
-    }
-
-    pub(crate) const fn service(self) -> VirtualServiceId {
-        let [.., a, b] = self.end.to_be_bytes();
-        VirtualServiceId(u16::from_be_bytes([a, b]))
-    }
-
-    pub(crate) fn client(self) -> IpAddr {
-        let bits = u128::from(self.high) << 64 | u128::from(self.low);
-        Ipv6Addr::from_bits(bits).to_canonical()
-    }
-
-    pub(crate) const fn port(self) -> u16 {
-        let [.., a, b, _, _] = self.end.to_be_bytes();
-        u16::from_be_bytes([a, b])
-    }
-
-    pub(crate) const fn vip_port(self) -> u16 {
-        let [_, _, a, b, ..] = self.end.to_be_bytes();
-        u16::from_be_bytes([a, b])
-    }
-
-    /// Returns a key that is equal for all connections of this client to this service.
-    pub(super) fn client_key(self) -> Self {
-        Self {
-            end: self.service().0.into(),
-            ..self
-        }
-    }
-
-    pub(crate) fn key(self) -> ConnectionKey {
-        ConnectionKey {
-            client: self.client(),
-            port: self.port(),
-            service: self.service(),
-            vip_port: self.vip_port(),
-        }
-    }
-}
 
 /// The state of a connection, as inferred from the packets that pass through the ATM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -245,19 +174,6 @@ impl FlowState {
             Protocol::Udp => Self::Exchange,
         }
     }
-}
-
-/// The properties of a packet that drive the state machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SegmentKind {
-    /// A UDP datagram, or a TCP segment without data, which may also follow a FIN.
-    Ack,
-    /// TCP data, with the sequence number of the byte after it.
-    Data(u32),
-    Syn,
-    /// A FIN, with its sequence number.
-    Fin(u32),
-    Reset,
 }
 
 /// One connection. It fills exactly one cache line, because with a large table the time per packet
@@ -577,19 +493,6 @@ mod tests {
         ] {
             let found = closing.after(SegmentKind::Data(end), Instant::BOOT);
             assert_eq!(found, after, "{end}");
-        }
-    }
-
-    #[test]
-    fn a_flow_is_its_key() {
-        for client in ["192.0.2.255", "2001:db8:1:2:3:4:5:6", "::1"] {
-            let key = ConnectionKey {
-                client: client.parse().unwrap(),
-                port: 65_535,
-                service: VirtualServiceId(0x0102),
-                vip_port: 0x0304,
-            };
-            assert_eq!(Flow::from_key(&key).key(), key);
         }
     }
 }

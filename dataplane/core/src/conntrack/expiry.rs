@@ -13,6 +13,7 @@ use super::shares::{ByService, RESERVE};
 use super::wheel::{ExpiryQueue, Queue, Wheel};
 use super::{Connection, Connections, Entries, Offers};
 use crate::FlowKey;
+use crate::flow::{OVER_MAX, idle_max};
 
 /// Half-open connections and single UDP exchanges may each fill 1/`PART` of the table. Beyond that,
 /// the oldest are evicted. With 100,000 entries and a flood of 20,000 SYNs a second, a handshake
@@ -23,25 +24,11 @@ const PART_OVER: usize = 8;
 /// A half-open connection is protected for this long in case its final ACK was lost. The server
 /// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
 const HANDSHAKE: Duration = Duration::from_secs(4);
-/// The timeout for half-closed or reset connections (RFC 5382 REQ-5).
-pub(crate) const OVER_MAX: Duration = Duration::from_mins(4);
 /// The minimum time between two expiry sweeps, so that a batch of expired connections can share one
 /// Raft log entry.
 const SWEEP: Duration = Duration::from_secs(1);
 /// The number of entries examined per timeout call, which takes about 100 µs.
 pub(crate) const EXPIRE_BATCH: usize = 512;
-
-/// Returns how long an idle connection is kept, unless `ConnectionTimeout` is longer or its service
-/// has a `timeout=`.
-pub(crate) const fn idle_max(protocol: Protocol) -> Duration {
-    match protocol {
-        // RFC 5382 REQ-5 requires 2 h 4 min, so that TCP keepalives arrive in time (RFC 1122
-        // §4.2.3.6).
-        Protocol::Tcp => Duration::from_mins(124),
-        // RFC 4787 REQ-5 recommends five minutes.
-        Protocol::Udp => Duration::from_mins(5),
-    }
-}
 
 /// The reason why a connection has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,11 +10,13 @@ use conf::Protocol;
 use model::Instant;
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::entry::{Flow, FlowState, LINGER, SegmentKind};
+use super::entry::{FlowState, LINGER};
 use super::sequence::{Trust, WINDOW};
 use super::shares::ByService;
 use super::{Connection, Connections, Entries, SyncState};
+use crate::flow::Flow;
 use crate::hashing::ConfigMap;
+use crate::transport::SegmentKind;
 
 /// The log counts as slow once a packet has waited this long without any commit. This is half of
 /// the maximum hold time.

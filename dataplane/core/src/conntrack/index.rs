@@ -70,7 +70,7 @@ mod tests {
     use model::ids::VirtualServiceId;
 
     use super::*;
-    use crate::conntrack::Flow;
+    use crate::flow::Flow;
 
     /// Indexes and then looks up all flows. Returns the most entries that a single operation read.
     fn most_reads(seed: u64, flows: &[Flow]) -> usize {

@@ -8,7 +8,8 @@ use std::time::Duration;
 use model::Instant;
 
 use super::doubt::Doubt;
-use super::{Connection, Connections, Flow};
+use super::{Connection, Connections};
+use crate::flow::Flow;
 
 /// The time that a client has to answer. It ends before the client retransmits the SYN that was
 /// dropped meanwhile (RFC 6298 §2.1).

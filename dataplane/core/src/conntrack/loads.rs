@@ -111,9 +111,11 @@ mod tests {
     use model::Instant;
     use proptest::prelude::*;
 
-    use super::super::{Connections, Doubt, Flow, SegmentKind, SyncState};
+    use super::super::{Connections, Doubt, SyncState};
     use super::*;
+    use crate::flow::Flow;
     use crate::frame::FrameInfo;
+    use crate::transport::SegmentKind;
     use crate::{HashSeed, Limits};
 
     #[derive(Clone, Copy, Debug)]

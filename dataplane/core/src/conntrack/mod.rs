@@ -35,10 +35,10 @@ use conf::Protocol;
 use doubt::{Doubt, Standing};
 use entries::Entries;
 pub use entries::Listing;
-pub(crate) use entry::{Connection, ECMP_HOLD_MAX, Flow, SegmentKind};
+pub(crate) use entry::{Connection, ECMP_HOLD_MAX};
 use entry::{FlowState, GRACE};
 use expiry::Timers;
-pub(crate) use expiry::{EXPIRE_BATCH, Expiry, OVER_MAX, idle_max};
+pub(crate) use expiry::{EXPIRE_BATCH, Expiry};
 use hashing::{Backlog, Unrecorded};
 use held::HeldPackets;
 use index::Index;
@@ -54,7 +54,6 @@ pub(crate) use owners::{ExpiryOwner, ExpiryOwners};
 use paged::Paged;
 use phases::Phases;
 use reverse::ReverseIndex;
-pub(crate) use reverse::ReverseKey;
 use scan::TableScan;
 use sequence::Trust;
 use shares::ByService;
@@ -62,9 +61,11 @@ pub(crate) use sticky::Sticky;
 pub(crate) use sync::{SyncEvent, SyncState};
 use wheel::ExpiryQueue;
 
+use crate::flow::{Flow, ReverseKey};
 use crate::frame::FrameInfo;
 use crate::hashing::ConfigMap;
 use crate::offload::punts::Punts;
+use crate::transport::SegmentKind;
 use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits};
 
 /// The limit on all entries: enough for the largest replicated table, plus the connections that

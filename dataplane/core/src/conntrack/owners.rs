@@ -10,10 +10,11 @@ use model::connections::ecmp::{EcmpChange, RefSet};
 use model::connections::phase::{Phase, Update};
 use model::ids::VirtualServiceId;
 
-use super::entry::{Flow, FlowState};
+use super::entry::FlowState;
 use super::sequence::Trust;
 use super::{Connection, Connections, ENTRIES_MAX, SyncEvent, SyncState};
 use crate::DropReason;
+use crate::flow::Flow;
 use crate::hashing::ConfigMap;
 
 /// The ATM that must expire the entries of one service.

@@ -2,25 +2,10 @@
 //!
 //! Invariant: each five-tuple belongs to at most one connection.
 
-use std::hash::{Hash, Hasher};
-use std::net::IpAddr;
-
-use conf::Protocol;
-
 use super::{Connection, Entries, Index};
 use crate::conntrack::packed::Packer;
+use crate::flow::ReverseKey;
 use crate::{FiveTuple, HashSeed};
-
-/// The five-tuple of the packets that a connection's server sends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ReverseKey {
-    pub(crate) protocol: Protocol,
-    pub(crate) server: IpAddr,
-    pub(crate) server_port: u16,
-    /// The destination of the server's packets: the client or, with full NAT, the source address.
-    pub(crate) peer: IpAddr,
-    pub(crate) peer_port: u16,
-}
 
 /// A hash index of the ids of all connections that have a reverse key.
 #[derive(Debug)]
@@ -82,16 +67,4 @@ fn unpack(packer: &Packer, entry: &Connection) -> Option<ReverseKey> {
         peer: tuple.destination.ip(),
         peer_port: tuple.destination.port(),
     })
-}
-
-impl Hash for ReverseKey {
-    /// Hashes whole words, which is faster than the derived implementation.
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        let bits = |address| match address {
-            IpAddr::V4(v4) => v4.to_bits().into(),
-            IpAddr::V6(v6) => v6.to_bits(),
-        };
-        (bits(self.server), bits(self.peer)).hash(state);
-        (self.server_port, self.peer_port).hash(state);
-    }
 }

@@ -11,9 +11,10 @@ use model::Instant;
 use model::connections::ecmp::RefSet;
 use model::ids::VirtualServiceId;
 
-use super::entry::{Flow, FlowState};
+use super::entry::FlowState;
 use super::wheel::ExpiryQueue;
 use super::{Connections, Offers, SyncEvent};
+use crate::flow::Flow;
 use crate::hashing::ConfigMap;
 
 /// The number of entries visited in one scan step, which takes about 100 µs.

@@ -13,9 +13,10 @@ use std::time::Duration;
 use model::Instant;
 
 use super::entries::TICK;
-use super::entry::{FlowState, SegmentKind};
+use super::entry::FlowState;
 use super::{Connection, Connections};
-use crate::table::hashing::REPEAT_WINDOW;
+use crate::flow::REPEAT_WINDOW;
+use crate::transport::SegmentKind;
 
 /// The size of the sequence window. A blind guess hits it with a probability of 1 in 4,096. If a
 /// client sends more bytes than this, its FIN is not trusted, so its entry remains for

@@ -10,7 +10,7 @@ use model::Instant;
 use model::connections::sticky::{StickyKey, StickyRules};
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::Flow;
+use crate::flow::Flow;
 
 /// The delay before an unstick record is requested again, long enough for several Raft elections.
 const RETRY: Duration = Duration::from_secs(5);

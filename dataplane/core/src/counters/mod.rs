@@ -9,8 +9,8 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use crate::counters::services::{ConnectionCounts, ServiceCount, ServiceCounters};
 use crate::counters::traffic::{Traffic, Volume};
-use crate::offload::fast_path::Direction;
-use crate::{DropReason, FlowLabels, ForwardingTable, Verdict};
+use crate::flow::Direction;
+use crate::{DropReason, FlowLabels, Verdict};
 
 /// Totals since the forwarder was created. They are never reset, and at 64 bits they do not
 /// overflow in practice.
@@ -240,9 +240,13 @@ impl Counters {
         self.events[Event::Bypassed as usize] += frames;
     }
 
-    /// Drops the per-service counts of services and servers that are not in `table`.
-    pub(crate) fn retain(&mut self, table: &ForwardingTable) {
-        self.by_service.retain(table);
+    /// Drops the per-service counts of all other services and servers.
+    pub(crate) fn retain(
+        &mut self,
+        services: impl Iterator<Item = VirtualServiceId>,
+        servers: impl Iterator<Item = ServerId>,
+    ) {
+        self.by_service.retain(services, servers);
     }
 
     pub(crate) fn count_held_dropped(&mut self, reason: DropReason, labels: FlowLabels) {

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::traffic::{Traffic, Volume};
+use crate::flow::Direction;
 use crate::hashing::ConfigMap;
-use crate::offload::fast_path::Direction;
-use crate::{Event, FlowLabels, ForwardingTable, Verdict};
+use crate::{Event, FlowLabels, Verdict};
 
 /// The maximum number of 64-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
 /// each. Once the limit is reached, frames without a row are counted only in the totals.
@@ -192,13 +192,16 @@ impl ServiceCounters {
         sums
     }
 
-    /// Removes the rows of services and servers that are not in `table`.
-    pub(crate) fn retain(&mut self, table: &ForwardingTable) {
+    /// Removes the rows of all other services and servers.
+    pub(crate) fn retain(
+        &mut self,
+        services: impl Iterator<Item = VirtualServiceId>,
+        servers: impl Iterator<Item = ServerId>,
+    ) {
         if self.rows.is_empty() {
             return;
         }
-        let services: BTreeSet<_> = table.services.iter().map(|service| service.id).collect();
-        let servers: BTreeSet<_> = table.servers.iter().map(|server| server.id).collect();
+        let (services, servers) = (BTreeSet::from_iter(services), BTreeSet::from_iter(servers));
         self.rows.retain(|row, _| {
             let labels = row.labels();
             labels.service.is_none_or(|id| services.contains(&id))

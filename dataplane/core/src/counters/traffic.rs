@@ -2,7 +2,7 @@
 
 use dataplane_wire::{ethernet, ipv4};
 
-use crate::offload::fast_path::Direction;
+use crate::flow::Direction;
 use crate::{Frame, Gso};
 
 /// The lengths of fixed headers in bytes.

@@ -14,7 +14,8 @@ use model::ids::{ServerId, VirtualServiceId};
 use super::Forwarder;
 use crate::affinity::ecmp::records::RETRY_SLICE;
 use crate::affinity::handover::Accounts;
-use crate::conntrack::{Flow, Offers};
+use crate::conntrack::Offers;
+use crate::flow::Flow;
 use crate::fragments::DatagramKey;
 use crate::gate::{LeaseChange, Resolving};
 use crate::offload::invalidation::invalidate_changed;
@@ -54,7 +55,9 @@ impl Forwarder {
         let services = table.services.iter();
         let limited = services.filter(|service| service.max_per_client.is_some());
         connections.clients.set_services(limited.map(|it| it.id));
-        cx.counters.retain(&table);
+        let servers = table.servers.iter().map(|it| it.id);
+        cx.counters
+            .retain(table.services.iter().map(|it| it.id), servers);
         let previous = cx.routing.install(table, now);
         let services = cx.routing.table.services().iter();
         let offers = services.map(|it| (it.id, it.offering.clone()));

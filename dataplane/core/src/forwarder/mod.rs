@@ -23,11 +23,11 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use crate::affinity::handover::Accounts;
 use crate::announce::{Announcer, Context};
-use crate::conntrack::{Flow, Load, Progress};
+use crate::conntrack::{Load, Progress};
+use crate::flow::{Direction, Flow};
 use crate::frame::FrameInfo;
 use crate::gate::Resolving;
 use crate::neighbour::ifaces::Nic;
-use crate::offload::fast_path::Direction;
 use crate::offload::hashing_maps::Offloader;
 use crate::pipeline::Pipeline;
 use crate::{

@@ -6,7 +6,7 @@ use model::Instant;
 use model::planted::{self, Bug};
 
 use super::Forwarder;
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 use crate::offload::ClusterAddresses;
 use crate::offload::hashing_maps::{self, HashingMaps, Report, Template};
 use crate::{CachedClient, FastPath, Sink};

@@ -11,9 +11,10 @@ use model::ids::ServerId;
 use model::state::State;
 
 use super::Forwarder;
-use crate::conntrack::{ExpiryOwner, Flow};
-use crate::pipeline::flows::FlowTracker;
+use crate::conntrack::ExpiryOwner;
+use crate::flow::Flow;
 use crate::table::services::ServiceTable;
+use crate::tracker::FlowTracker;
 use crate::{Counters, DropReason, Event};
 
 /// The number of connections or clients per slice, which takes about 100 µs.

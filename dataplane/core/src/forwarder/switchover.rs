@@ -1,11 +1,11 @@
-//! Fills and empties the [queue](crate::pipeline::switchover) of a switchover.
+//! Fills and empties the [queue](crate::tracker::switchover) of a switchover.
 
 use model::Instant;
 
 use super::Forwarder;
 use crate::frame::FrameInfo;
 use crate::gate::Resolving;
-use crate::pipeline::switchover::RETRY_SLICE;
+use crate::tracker::switchover::RETRY_SLICE;
 use crate::{Claimant, DropReason, FlowLabels, Sink, Verdict};
 
 const FENCED: Verdict = Verdict::Drop(DropReason::NotActive);

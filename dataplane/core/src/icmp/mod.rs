@@ -14,13 +14,13 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::ipv6;
 use model::Instant;
 
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 use crate::fragments::DatagramKey;
 use crate::fragments::part::FragmentInfo;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::SenderLimiter;
-use crate::neighbour::ifaces::L2Hop;
+use crate::link::L2Hop;
 use crate::rewrite;
 use crate::routing::Routing;
 use crate::transport::Segment;

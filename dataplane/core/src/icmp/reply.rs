@@ -11,7 +11,7 @@ use crate::Sink;
 use crate::fragments::DatagramKey;
 use crate::fragments::part::FragmentInfo;
 use crate::gate::TxPermit;
-use crate::neighbour::ifaces::L2Hop;
+use crate::link::L2Hop;
 
 /// The TTL of packets that the ATM originates (RFC 1700; RFC 8200 sets no default).
 pub(super) const TTL: u8 = 64;

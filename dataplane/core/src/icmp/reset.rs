@@ -10,10 +10,10 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::{ipv4, ipv6};
 
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 use crate::gate::TxPermit;
 use crate::icmp::reply::{ReplyHead, ReplyHeader, TTL};
-use crate::neighbour::ifaces::L2Hop;
+use crate::link::L2Hop;
 use crate::{Malformed, Sink};
 
 /// Replies to a TCP segment with a reset. The caller must not pass a segment that is itself a

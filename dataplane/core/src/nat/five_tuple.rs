@@ -8,15 +8,8 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::{ipv4, tcp, udp};
 
 use super::translate::{Translation, translate};
+use crate::FiveTuple;
 use crate::frame::Checksum;
-
-/// The protocol, addresses and ports of a TCP or UDP packet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct FiveTuple {
-    pub protocol: Protocol,
-    pub source: SocketAddr,
-    pub destination: SocketAddr,
-}
 
 /// Rewrites the addresses and ports of the packet at the start of `bytes` to those that `change`
 /// returns, and recomputes its transport checksum, which may have been partial.

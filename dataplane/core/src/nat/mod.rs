@@ -15,7 +15,8 @@ use model::connections::Binding;
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::DropReason;
-use crate::conntrack::{Connections, Flow, ReverseKey};
+use crate::conntrack::Connections;
+use crate::flow::{Flow, ReverseKey};
 use crate::table::services::ServiceTable;
 use crate::transport::protocol;
 use translate::Translation;

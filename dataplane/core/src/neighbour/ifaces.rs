@@ -4,60 +4,13 @@ use std::net::IpAddr;
 
 use model::Instant;
 
+use crate::link::{L2Hop, L2Peer};
 use crate::neighbour::Neighbours;
 use crate::neighbour::atms::AtmNeighbours;
 use crate::neighbour::budget::ArpBudget;
 use crate::neighbour::loss::LossMeter;
 use crate::neighbour::probe::LinkProbe;
-use crate::{Interface, MacAddr};
-
-/// The index of an interface in `interfaces` of atmd.toml.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct IfaceId(pub u8);
-
-impl IfaceId {
-    /// The first interface, and on most ATMs the only one.
-    pub const FIRST: Self = Self(0);
-
-    /// Returns all IDs in order. The range `0..` would overflow when it is zipped with a full list.
-    #[inline]
-    pub fn all() -> impl Iterator<Item = Self> + Clone {
-        #[expect(clippy::cast_possible_truncation, reason = "the limit is 256")]
-        (0..conf::INTERFACES_MAX).map(|at| Self(at as u8))
-    }
-}
-
-/// The next hop towards an IP address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Hop {
-    /// The egress interface.
-    pub iface: IfaceId,
-    /// The next hop's IP address: the destination itself if it is on-link, and otherwise a router.
-    pub address: IpAddr,
-}
-
-impl From<IpAddr> for Hop {
-    /// Treats `address` as on-link on the first interface.
-    fn from(address: IpAddr) -> Self {
-        let iface = IfaceId::FIRST;
-        Self { iface, address }
-    }
-}
-
-/// A MAC address, and the interface on which it is reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct L2Peer {
-    pub(crate) mac: MacAddr,
-    pub(crate) iface: IfaceId,
-}
-
-/// The interface and the source and destination MAC addresses for sending a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct L2Hop {
-    pub(crate) iface: IfaceId,
-    pub(crate) ours: MacAddr,
-    pub(crate) to: MacAddr,
-}
+use crate::{IfaceId, Interface, MacAddr};
 
 /// An interface with its neighbour tables.
 #[derive(Debug)]

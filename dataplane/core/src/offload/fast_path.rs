@@ -16,8 +16,8 @@ use model::Instant;
 use model::connections::Binding;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 
-use crate::conntrack::Flow;
 use crate::conntrack::packed::Interner;
+use crate::flow::{Direction, Flow};
 use crate::hashing::ConfigMap;
 use crate::nat::translate::Translation;
 use crate::rewrite::{Egress, Tunnel};
@@ -121,12 +121,6 @@ const NO_OFFLOAD: u32 = 1;
 
 /// Identifies a kernel counter by flow labels, ingress interface, egress interface and direction.
 type CounterKey = (FlowLabels, IfaceId, IfaceId, Direction);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Direction {
-    ToServer,
-    ToClient,
-}
 
 /// A description of how the forwarder handled a packet, from which a flow entry is built.
 pub(crate) struct FlowSpec {

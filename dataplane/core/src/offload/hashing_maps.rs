@@ -17,12 +17,12 @@ use model::{Instant, Prefix};
 
 use super::fast_path::{self, FlowSpec};
 use super::punts::PUNT_BITS;
-use crate::conntrack::Flow;
-use crate::pipeline::flows::FlowTracker;
-use crate::pipeline::track::Context;
+use crate::flow::Flow;
 use crate::routing::Routing;
 use crate::scheduler::{PLACES, hash};
 use crate::table::services::{CompiledService, ServiceTable};
+use crate::tracker::FlowTracker;
+use crate::tracker::context::Context;
 use crate::transport::Segment;
 use crate::{FiveTuple, FlowEntry, FlowKey, FlowLabels, HashSeed, IfaceId};
 

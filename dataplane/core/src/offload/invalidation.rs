@@ -10,8 +10,8 @@ use conf::Protocol;
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::affinity::roles::is_same_ownership;
-use crate::pipeline::track::Context;
 use crate::table::services::{CompiledServer, CompiledService, ServiceTable};
+use crate::tracker::context::Context;
 
 /// The maximum number of connection table entries searched for refused clients. Forwarding pauses
 /// during the search, so it must take well under the 11 ms that the ring can buffer.

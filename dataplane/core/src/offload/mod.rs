@@ -1,7 +1,6 @@
 //! Decides which flows are offloaded to the BPF fast path, and which frames bypass the forwarder.
 
 pub(crate) mod fast_path;
-pub(crate) mod handshakes;
 pub(crate) mod hashing_maps;
 pub(crate) mod invalidation;
 pub(crate) mod punts;
@@ -10,13 +9,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use dataplane_wire::ip::Ip;
 
+use crate::flow::Direction;
 use crate::frame::FrameInfo;
 use crate::neighbour::UNRESOLVED;
-use crate::pipeline::track::Context;
 use crate::routing::Path;
+use crate::tracker::context::Context;
 use crate::transport::Segment;
 use crate::{FiveTuple, FlowLabels, Gso};
-use fast_path::{Direction, FlowSpec};
+use fast_path::FlowSpec;
 
 /// The addresses whose TCP and UDP packets the forwarder must receive. Other TCP and UDP packets
 /// may bypass the forwarder, because it would only leave them to the host (ADR-0033).

@@ -3,7 +3,7 @@
 //!
 //! Invariant: a bit of the kernel's bitmap is set while any such key hashes to it.
 
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 use crate::scheduler::hash_client;
 
 /// The number of bits in the kernel's bitmap. It must match `VETOES` in atm.bpf.c.
@@ -53,7 +53,7 @@ impl Punts {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "only the low bits count")]
-pub(super) fn bit_of(flow: Flow) -> u32 {
+pub(crate) fn bit_of(flow: Flow) -> u32 {
     hash_client(flow.client(), flow.port()) as u32 % PUNT_BITS
 }
 

@@ -4,32 +4,16 @@
 use dataplane_wire::icmp;
 use dataplane_wire::ip::Ip;
 use model::Instant;
-use model::ids::ServerId;
 
 use super::Pipeline;
-use crate::conntrack::Flow;
 use crate::fragments::part::{FragmentInfo, FragmentKind};
 use crate::fragments::{DatagramKey, LaterFragment};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::routing::Path;
+use crate::tracker::FragmentTarget;
 use crate::transport::Segment;
 use crate::{DropReason, Sink, Verdict};
-
-/// The destination of all fragments of one datagram.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FragmentTarget {
-    pub(crate) flow: Flow,
-    /// The server that received the first fragment. Set only if the flow has no connection entry,
-    /// because it is untracked or its service is `per-packet`.
-    pub(crate) server: Option<ServerId>,
-}
-
-impl From<Flow> for FragmentTarget {
-    fn from(flow: Flow) -> Self {
-        Self { flow, server: None }
-    }
-}
 
 impl Pipeline {
     pub(super) fn handle_fragment<S: Sink>(

@@ -8,9 +8,7 @@
 //! packet.
 
 mod emitter;
-pub(crate) mod flows;
 mod fragments;
-mod handshakes;
 mod held;
 mod neighbours;
 mod outbound;
@@ -20,11 +18,8 @@ mod reports;
 mod resets;
 mod reverse;
 mod segment;
-pub(crate) mod server_sockets;
-pub(crate) mod switchover;
 #[cfg(test)]
 mod tests;
-pub(crate) mod track;
 
 use std::ops::Deref;
 
@@ -32,31 +27,23 @@ use dataplane_wire::icmp::{self, Icmp, Quote};
 use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
-use model::ids::{ServerId, VirtualServiceId};
+use model::ids::ServerId;
 
 use crate::affinity::{Affinity, ecmp, schedule};
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 use crate::fragments::part::FragmentInfo;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::{Gate, TxPermit};
 use crate::icmp::IcmpResponder;
 use crate::rewrite::{self, PlanError};
 use crate::routing::{Path, Routing};
+use crate::tracker::FlowTracker;
+use crate::tracker::context::Context;
 use crate::transport::{Segment, protocol};
-use crate::{Counters, DropReason, Event, HashSeed, Interface, Limits, Sink, Verdict};
+use crate::{Counters, DropReason, Event, FlowLabels, HashSeed, Interface, Limits, Sink, Verdict};
 use emitter::{Emitter, Piece};
-use flows::FlowTracker;
 use probes::Probes;
 use relay::Relay;
-use track::Context;
-
-/// The virtual service and the server associated with a frame, if known.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct FlowLabels {
-    pub service: Option<VirtualServiceId>,
-    /// The server that the frame went to, would have gone to, or came from.
-    pub server: Option<ServerId>,
-}
 
 /// Forwards the packets of connections, in both directions.
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use model::ids::ServerId;
 use super::emitter::Piece;
 use super::{FlowLabels, Pipeline};
 use crate::activity::{PROBE_PORT, ProbeArrival};
-use crate::conntrack::{Flow, ReverseKey};
+use crate::flow::{Flow, ReverseKey};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;

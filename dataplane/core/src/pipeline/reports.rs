@@ -9,7 +9,7 @@ use model::ids::ServerId;
 use super::Pipeline;
 use crate::Sink;
 use crate::affinity::schedule;
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 use crate::transport::Segment;
 
 impl Pipeline {

@@ -14,7 +14,7 @@ use model::connections::Binding;
 
 use super::Pipeline;
 use super::emitter::Piece;
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 use crate::frame::{FrameInfo, Offload};
 use crate::gate::{Resolving, TxPermit};
 use crate::icmp::reset::{BARE_LEN_MAX, bare_reset};

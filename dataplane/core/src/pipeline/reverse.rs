@@ -12,17 +12,16 @@ use model::ids::ServerId;
 
 use super::Pipeline;
 use super::emitter::Piece;
-use super::fragments::FragmentTarget;
 use crate::affinity::exclusive::records::record_reuse;
 use crate::affinity::schedule;
-use crate::conntrack::{Flow, ReverseKey, SegmentKind};
+use crate::flow::{Direction, Flow, ReverseKey};
 use crate::fragments::part::{FragmentInfo, FragmentKind};
 use crate::fragments::{DatagramKey, LaterFragment};
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
-use crate::offload::fast_path::Direction;
 use crate::offload::offload_flow;
-use crate::transport::Segment;
+use crate::tracker::FragmentTarget;
+use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Sink, Verdict, nat};
 
 impl Pipeline {

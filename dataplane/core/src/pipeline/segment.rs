@@ -15,14 +15,14 @@ use crate::affinity::ecmp::{self, Intent};
 use crate::affinity::exclusive::Opening;
 use crate::affinity::exclusive::records::{record_reuse, stick_again};
 use crate::affinity::{Affinity, Decision};
-use crate::conntrack::{Connection, Flow, SegmentKind};
+use crate::conntrack::Connection;
+use crate::flow::{Direction, Flow};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::neighbour::UNRESOLVED;
-use crate::offload::fast_path::Direction;
 use crate::offload::offload_flow;
 use crate::rewrite::{self, PlanError};
-use crate::transport::Segment;
+use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Sink, Verdict};
 
 impl Pipeline {

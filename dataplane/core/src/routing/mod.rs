@@ -13,13 +13,14 @@ use model::Instant;
 use model::connections::Binding;
 use model::ids::ServerId;
 
-use crate::conntrack::Flow;
+use crate::flow::Flow;
 use crate::frame::FrameInfo;
 use crate::gate;
 use crate::limiter::{Limiter, SenderLimiter};
+use crate::link::{L2Hop, L2Peer};
 use crate::nat;
 use crate::nat::translate::Translation;
-use crate::neighbour::ifaces::{Ifaces, L2Hop, L2Peer};
+use crate::neighbour::ifaces::Ifaces;
 use crate::rewrite::{Egress, Tunnel};
 use crate::table::services::{CompiledServer, ServiceTable};
 use crate::{Counters, DropReason, Event, ForwardingTable, Hop, IfaceId, Interface, Sink};

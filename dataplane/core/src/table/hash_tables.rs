@@ -101,7 +101,7 @@ mod tests {
 
     use super::*;
     use crate::VirtualService;
-    use crate::conntrack::Flow;
+    use crate::flow::Flow;
     use crate::table::services::{ServiceTable, compile_services};
     use crate::testing::{real_server, virtual_service};
 

@@ -11,7 +11,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, PerList, SharedList};
 
 use super::client_servers::ClientServers;
-use crate::conntrack::{Flow, OVER_MAX, ReverseKey, idle_max};
+use crate::flow::{Flow, OVER_MAX, REPEAT_WINDOW, ReverseKey, idle_max};
 use crate::hashing::ConfigMap;
 use crate::limiter::Limiter;
 use crate::scheduler::{Lookup, LookupTables, Picker};
@@ -25,11 +25,6 @@ const QUIET_BURST: u32 = 64;
 /// others. Each turn costs a disk sync on every ATM, and a hash spreads so many well enough.
 const TURN_INTERVAL: Duration = Duration::from_secs(1);
 const TURN_BURST: u32 = 300;
-/// The time that an unknown handshake or UDP flow has to send its next packet, before its old
-/// hashed server stops overruling a change of the servers. It covers three retransmissions of a
-/// SYN, after 1, 3 and 7 s (RFC 6298 §2.1, §5.5).
-pub(crate) const REPEAT_WINDOW: Duration = Duration::from_secs(8);
-
 /// The minimum time between two reports of untracked ECMP connections.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time for which a hashed server stays watched. An ATM that still avoids it then asks

@@ -7,8 +7,9 @@ use model::Instant;
 use model::ids::ServerId;
 
 use super::services::CompiledService;
-use crate::conntrack::{Flow, SegmentKind};
+use crate::flow::Flow;
 use crate::scheduler::{FULL, Picker};
+use crate::transport::SegmentKind;
 use crate::{DropReason, VirtualService};
 
 impl CompiledService {

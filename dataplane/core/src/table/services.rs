@@ -13,7 +13,7 @@ use model::server::ServicePorts;
 use model::{Instant, PerList, SharedList};
 
 use crate::activity::Activity;
-use crate::conntrack::{Flow, OVER_MAX};
+use crate::flow::{Flow, OVER_MAX};
 use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
 use crate::outliers::Outliers;

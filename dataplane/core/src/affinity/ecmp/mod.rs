@@ -20,11 +20,12 @@ use model::planted::{self, Bug};
 
 use super::recorder::Recorder;
 use super::{Decision, Target, schedule};
-use crate::conntrack::{Connection, Flow, SegmentKind, SyncState};
+use crate::conntrack::{Connection, SyncState};
+use crate::flow::Flow;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
-use crate::pipeline::track::Context;
-use crate::transport::Segment;
+use crate::tracker::context::Context;
+use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Sink};
 use records::{Wait, Waits};
 use unmatched::UnmatchedFragments;

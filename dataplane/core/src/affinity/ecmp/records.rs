@@ -14,11 +14,12 @@ use model::ids::ServerId;
 
 use super::{Ecmp, Intent, postpone_hash_commit, proposal};
 use crate::affinity::Resolution;
-use crate::conntrack::{Flow, SegmentKind, SyncEvent, SyncState};
+use crate::conntrack::{SyncEvent, SyncState};
+use crate::flow::Flow;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
-use crate::pipeline::track::Context;
-use crate::transport::Segment;
+use crate::tracker::context::Context;
+use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Event, Sink};
 
 /// The delay before retrying a request that was refused or could not be made.

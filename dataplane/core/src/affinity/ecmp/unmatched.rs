@@ -9,7 +9,7 @@ use model::Instant;
 use model::ha::ownership::AddressRole;
 
 use crate::limiter::Limiter;
-use crate::pipeline::track::Context;
+use crate::tracker::context::Context;
 use crate::{DatagramKey, Sink};
 
 /// The delay before each query. The first delay allows for packet reordering. The later delays

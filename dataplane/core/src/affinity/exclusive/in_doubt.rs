@@ -18,7 +18,8 @@ use model::Instant;
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::Sink;
-use crate::conntrack::{Connections, ExpiryOwner, Flow, SyncState};
+use crate::conntrack::{Connections, ExpiryOwner, SyncState};
+use crate::flow::Flow;
 use crate::gate::TxPermit;
 
 /// Once this many keys are in doubt, no records are requested for other keys. Records that are

@@ -18,14 +18,15 @@ use model::ids::ServerId;
 use model::planted::{self, Bug};
 
 use super::{Decision, Target, schedule};
-use crate::conntrack::{Flow, SegmentKind, SyncState};
+use crate::conntrack::SyncState;
+use crate::flow::Flow;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
 use crate::nat::{self, NatState};
-use crate::pipeline::track::Context;
 use crate::table::services::CompiledService;
-use crate::transport::Segment;
+use crate::tracker::context::Context;
+use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Sink};
 use in_doubt::{Abandoned, InDoubt};
 

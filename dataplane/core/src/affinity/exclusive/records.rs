@@ -10,10 +10,11 @@ use model::planted::{self, Bug};
 
 use super::{Exclusive, Opening, replication};
 use crate::affinity::Resolution;
-use crate::conntrack::{Connections, ExpiryOwner, Flow, SyncEvent, SyncState};
+use crate::conntrack::{Connections, ExpiryOwner, SyncEvent, SyncState};
+use crate::flow::Flow;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
-use crate::pipeline::track::Context;
+use crate::tracker::context::Context;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
 

@@ -95,7 +95,7 @@ impl Target {
     fn server(&self) -> Option<ServerId> {
         let service = if self.port == NAT { 5 } else { 1 };
         let connections = &self.rig.forwarder.pipeline.flows.connections;
-        let id = connections.find(crate::conntrack::Flow::from_key(&key(1, service)))?;
+        let id = connections.find(crate::flow::Flow::from_key(&key(1, service)))?;
         Some(connections[id].binding.server)
     }
 

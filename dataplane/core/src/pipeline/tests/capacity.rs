@@ -4,7 +4,8 @@ use model::SharedList;
 use model::hashing::{HashedServer, Hashing};
 
 use super::*;
-use crate::offload::fast_path::{Direction, FlowSpec};
+use crate::flow::Direction;
+use crate::offload::fast_path::FlowSpec;
 use crate::{Event, FastPath, FiveTuple, FlowLabels};
 
 /// Returns [`table`] with more VIPs, whose services have the same servers and hash table. As in the
@@ -78,7 +79,7 @@ fn a_flow_without_a_counter_of_its_own_is_invalidated_only_with_its_service() {
     let mut rig = Rig::active();
     rig.install(large_table(200));
     rig.forwarder.fast_path().enable();
-    let flow = crate::conntrack::Flow::new(CLIENT.into(), 1, VirtualServiceId(1000), QUORUM);
+    let flow = crate::flow::Flow::new(CLIENT.into(), 1, VirtualServiceId(1000), QUORUM);
     let egress = rig
         .forwarder
         .pipeline

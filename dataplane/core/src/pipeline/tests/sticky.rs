@@ -300,7 +300,7 @@ fn the_replicated_state_agrees() {
     assert_eq!(known.len(), 2);
     assert_eq!(sticky_clients(&rig), 2);
     for (key, server) in known {
-        let flow = crate::conntrack::Flow::new(key.client, 1, key.service, QUORUM);
+        let flow = crate::flow::Flow::new(key.client, 1, key.service, QUORUM);
         assert_eq!(
             rig.forwarder.pipeline.flows.connections.sticky.server(flow),
             Some(server)

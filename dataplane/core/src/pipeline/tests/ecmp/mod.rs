@@ -393,7 +393,7 @@ impl Cluster {
             hashed_server.is_some_and(|id| table.server(id).unwrap().address == SERVERS[server])
         };
         let fits = |port: &u16| {
-            let flow = crate::conntrack::Flow::from_key(&self.key(*port));
+            let flow = crate::flow::Flow::from_key(&self.key(*port));
             is(hashing.current(flow), current) && is(hashing.next(flow), next)
         };
         (1..200).filter(fits).collect()

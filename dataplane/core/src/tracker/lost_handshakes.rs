@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use model::Instant;
 
-use super::punts::{PUNT_BITS, bit_of};
-use crate::conntrack::Flow;
+use crate::flow::Flow;
+use crate::offload::punts::{PUNT_BITS, bit_of};
 
 /// The maximum segment lifetime (RFC 9293 §3.4.2), which bounds the delay of a duplicate SYN. Linux
 /// also stops retransmitting its SYN-ACK within this time.

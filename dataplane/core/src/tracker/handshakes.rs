@@ -4,8 +4,8 @@
 use model::Instant;
 use model::ids::ServerId;
 
-use super::track::Context;
-use crate::conntrack::SegmentKind;
+use super::context::Context;
+use crate::transport::SegmentKind;
 
 impl Context<'_> {
     /// Observes a client's segment on a half-open connection. Call this before updating the

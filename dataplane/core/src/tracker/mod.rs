@@ -1,25 +1,46 @@
 //! Manages the life cycle of connections, and keeps replication and the counters in step with the
 //! connection table.
 
+pub(crate) mod context;
+mod drops;
+mod handshakes;
+mod lost_handshakes;
+pub(crate) mod server_sockets;
+pub(crate) mod switchover;
+
 use std::net::IpAddr;
 
 use conf::Protocol;
 use model::Instant;
 use model::connections::ConnectionChange;
-use model::ids::VirtualServiceId;
+use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 
-use super::FlowLabels;
-use super::fragments::FragmentTarget;
-use super::server_sockets::SocketLists;
-use super::switchover::SwitchoverQueue;
-use crate::conntrack::{Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner, Flow};
+use self::lost_handshakes::LostHandshakes;
+use self::server_sockets::SocketLists;
+use self::switchover::SwitchoverQueue;
+use crate::conntrack::{Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner};
+use crate::flow::Flow;
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
-use crate::offload::handshakes::LostHandshakes;
 use crate::table::services::ServiceTable;
 use crate::transport::Segment;
-use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink, nat};
+use crate::{Counters, DropReason, Event, FlowLabels, HashSeed, Limits, Sink, nat};
+
+/// The destination of all fragments of one datagram.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FragmentTarget {
+    pub(crate) flow: Flow,
+    /// The server that received the first fragment. Set only if the flow has no connection entry,
+    /// because it is untracked or its service is `per-packet`.
+    pub(crate) server: Option<ServerId>,
+}
+
+impl From<Flow> for FragmentTarget {
+    fn from(flow: Flow) -> Self {
+        Self { flow, server: None }
+    }
+}
 
 /// The connection table, together with the packets and fragments held for its connections.
 #[derive(Debug)]
@@ -39,7 +60,7 @@ pub(crate) struct FlowTracker {
 }
 
 impl FlowTracker {
-    pub(super) fn new(limits: &Limits, seed: &HashSeed) -> Self {
+    pub(crate) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
             connections: Connections::new(limits, seed),
             has_sent_by_hash: false,
@@ -56,7 +77,7 @@ impl FlowTracker {
     /// connection stays with the service on which it was opened. An unknown TCP connection is
     /// attributed to the first service that may have live connections without an entry.
     #[cold]
-    pub(super) fn former_flow(
+    pub(crate) fn former_flow(
         &self,
         table: &ServiceTable,
         client: (IpAddr, u16),
@@ -95,7 +116,7 @@ impl FlowTracker {
 
     /// Updates a connection for a packet from the side that did not open it. An RST from that side
     /// acknowledges one of the initiator's sequence numbers.
-    pub(super) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
+    pub(crate) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
         if segment.resets() {
             self.connections
                 .check_sequence(id, segment.kind, segment.acknowledgement, now);

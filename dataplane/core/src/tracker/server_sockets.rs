@@ -68,14 +68,14 @@ impl SocketLists {
     }
 
     /// Returns whether its server has recently listed a silent connection.
-    pub(super) fn confirms(&self, table: &ServiceTable, entry: &Connection, now: Instant) -> bool {
+    pub(crate) fn confirms(&self, table: &ServiceTable, entry: &Connection, now: Instant) -> bool {
         self.look_up(table, entry)
             .is_some_and(|(is_listed, at)| is_listed && now < at + LIST_VALIDITY)
     }
 
     /// Returns whether its server lists a silent connection, and the time of that list. Returns
     /// `None` if no list covers the connection.
-    pub(super) fn look_up(
+    pub(crate) fn look_up(
         &self,
         table: &ServiceTable,
         entry: &Connection,

@@ -9,16 +9,17 @@ use model::connections::Binding;
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 
-use super::flows::FlowTracker;
-use crate::conntrack::{Flow, SegmentKind, SyncState};
+use super::FlowTracker;
+use crate::conntrack::SyncState;
+use crate::flow::Flow;
 use crate::frame::FrameInfo;
 use crate::gate::Gate;
 use crate::limiter::Limiter;
 use crate::neighbour::ifaces::Nic;
 use crate::routing::Routing;
 use crate::table::services::CompiledService;
-use crate::transport::Segment;
-use crate::{Counters, DropReason, Event};
+use crate::transport::{Segment, SegmentKind};
+use crate::{Counters, DropReason, Event, FlowLabels};
 
 /// The state that a policy works on, borrowed from the pipeline for one call.
 pub(crate) struct Context<'a> {
@@ -28,8 +29,8 @@ pub(crate) struct Context<'a> {
     pub(crate) counters: &'a mut Counters,
 }
 
-fn labels(flow: Flow, server: ServerId) -> super::FlowLabels {
-    super::FlowLabels {
+fn labels(flow: Flow, server: ServerId) -> FlowLabels {
+    FlowLabels {
         service: Some(flow.service()),
         server: Some(server),
     }
@@ -47,7 +48,7 @@ impl Context<'_> {
     /// Updates a connection's state and idle time for a client segment. The caller must already
     /// have checked the sequence number, because its own decision may depend on the result.
     #[inline(always)]
-    pub(super) fn track(&mut self, id: u32, segment: &Segment, waited: Duration, now: Instant) {
+    pub(crate) fn track(&mut self, id: u32, segment: &Segment, waited: Duration, now: Instant) {
         let entry = &self.flows.connections[id];
         if (segment.opens || !entry.was_reset_since(waited, now))
             && !entry.misses_handshake(segment.kind, segment.sequence)
