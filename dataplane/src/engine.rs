@@ -5,7 +5,7 @@
 //! sends the resulting frames. Requests are acknowledged last, so any frames that they caused have
 //! been sent or discarded by then.
 
-mod hashing;
+mod fast_path;
 mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use dataplane_core::{
     ForwardingTable, Frame, Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms,
     Outlier, Rank, Replacement, ServerSockets,
 };
-pub(crate) use hashing::Reports;
+pub(crate) use fast_path::Reports;
 use model::Instant;
 use model::command::Control;
 use model::connections::handover::Handover;
@@ -89,6 +89,36 @@ pub(crate) enum EngineRequest {
     Read(ReadFn),
     Trace(TraceSender, oneshot::Sender<Result<(), TraceError>>),
     Shutdown,
+}
+
+impl EngineRequest {
+    /// Returns whether the kernel must stop opening connections first, so that the core knows all
+    /// of them. Only a request that leaves the table and the right to forward alone may say no.
+    const fn needs_all_connections(&self) -> bool {
+        match self {
+            Self::Install(_)
+            | Self::AwaitingFirewall(_)
+            | Self::ExpectSnapshot
+            | Self::Replace(_)
+            | Self::Relinquish(_)
+            | Self::Trace(..) => true,
+            Self::Link(..)
+            | Self::OtherAtms(..)
+            | Self::Rank(_)
+            | Self::ServerSockets(..)
+            | Self::Announce
+            | Self::Withheld(..)
+            | Self::AskTieBreaker(..)
+            | Self::Commit(_)
+            | Self::Refuse(_)
+            | Self::SendUnmatched(_)
+            | Self::Barrier(_)
+            | Self::TakeHandover(_)
+            | Self::Snapshot(_)
+            | Self::Read(_)
+            | Self::Shutdown => false,
+        }
+    }
 }
 
 /// The engine's counters and table sizes between two batches.
@@ -298,7 +328,7 @@ impl Engine {
         });
         let epoch = lease.map(|lease| lease.epoch);
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
-            self.withdraw_hashing_maps(now);
+            self.withdraw(now);
         }
         self.forwarder.set_lease(lease, now, &mut self.tx_queue);
         if arrived.is_empty() {
@@ -369,36 +399,13 @@ impl Engine {
         if let Some((_, iface)) = self.next_opening().filter(|(due, _)| *due <= now) {
             self.open_port(iface, now)?;
         }
-        self.update_flow_entries();
-        self.update_hashing(now);
+        self.update_kernel(now);
         let recording = self.forwarder.recorded_version();
         if std::mem::replace(&mut self.recording.0, recording) != recording {
             self.recording.1.send_replace(recording);
         }
         self.respond(responses);
         Ok(())
-    }
-
-    /// Writes this batch's flow entries to the kernel. Must be called after sending, so that
-    /// packets on the fast path cannot overtake those in the batch.
-    fn update_flow_entries(&mut self) {
-        let Some(kernel) = self.offload.fast_path() else {
-            return;
-        };
-        let fast_path = self.forwarder.fast_path();
-        let mut has_failed = false;
-        for (counter, offset) in fast_path.take_offsets() {
-            has_failed |= kernel.set_offset(counter, offset).is_err();
-        }
-        if has_failed {
-            fast_path.invalidate_all();
-        }
-        kernel.set_generation(fast_path.generation());
-        for (key, entry) in fast_path.take_changes() {
-            if !kernel.set_entry(&key, entry.as_ref()) {
-                self.stats.add(Count::OffloadFull, 1);
-            }
-        }
     }
 
     fn ifaces(&self) -> impl Iterator<Item = IfaceId> + use<> {
@@ -488,7 +495,7 @@ impl Engine {
             probe,
             self.lease_due,
             self.reports.due,
-            self.next_review(),
+            self.forwarder.next_update(),
         ];
         let due = due.into_iter().flatten().min();
         let now = self.clock.now();
@@ -498,8 +505,8 @@ impl Engine {
     /// Sleeps until a frame or a report arrives, the waker fires, or a timer is due.
     fn wait(&mut self) {
         let timeout = timespec(self.next_timer());
-        if let Some(kernel) = self.offload.fast_path() {
-            kernel.request_wake_up(self.reports.due.is_none());
+        if let Some(maps) = self.offload.maps() {
+            maps.request_wake_up(self.reports.due.is_none());
         }
         let mut failed = Vec::new();
         {
@@ -553,6 +560,9 @@ impl Engine {
                 // The node has dropped every handle.
                 Err(TryRecvError::Disconnected) => EngineRequest::Shutdown,
             };
+            if message.needs_all_connections() {
+                self.withdraw(now);
+            }
             match message {
                 EngineRequest::Install(table) => {
                     if table.servers.iter().any(|server| server.here) {
@@ -564,13 +574,11 @@ impl Engine {
                             (opener.is_large, opener.is_too_small) = (true, true);
                         }
                     }
-                    self.withdraw_hashing_maps(now);
                     self.forwarder.install(*table, now);
                     self.forwarder.announce_first(now, &mut self.tx_queue);
-                    self.offload.follow_table(&mut self.forwarder);
+                    self.offload.follow_table(&self.forwarder);
                 }
                 EngineRequest::AwaitingFirewall(awaiting) => {
-                    self.withdraw_hashing_maps(now);
                     self.forwarder.set_awaiting_firewall(awaiting, now);
                     self.forwarder.announce_first(now, &mut self.tx_queue);
                 }
@@ -609,7 +617,6 @@ impl Engine {
                 }
                 EngineRequest::ExpectSnapshot => self.forwarder.expect_snapshot(),
                 EngineRequest::Replace(with) => {
-                    self.withdraw_hashing_maps(now);
                     self.replacement = Some(with);
                 }
                 EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
@@ -624,7 +631,6 @@ impl Engine {
                     let _gone = wanted.send(self.forwarder.take_handover());
                 }
                 EngineRequest::Relinquish(stopped) => {
-                    self.withdraw_hashing_maps(now);
                     self.tx_queue.relinquish();
                     self.forwarder.set_lease(None, now, &mut self.tx_queue);
                     responses.relinquished.push(stopped);
@@ -638,7 +644,6 @@ impl Engine {
                     read(&self.forwarder, now);
                 }
                 EngineRequest::Trace(trace, begun) => {
-                    self.withdraw_hashing_maps(now);
                     // A failed send needs no cleanup: the caller has also dropped its end of the
                     // trace.
                     let _gone = begun.send(self.traces.begin(trace));
@@ -680,19 +685,14 @@ impl Engine {
         for wanted in responses.snapshots.drain(..) {
             let ports = self.ports.iter_mut().zip(self.tx_queue.sent());
             let mut ifaces: Vec<_> = ports.map(|(port, sent)| port.counters(sent)).collect();
-            if let Some(kernel) = self.offload.fast_path() {
+            if let Some((kernel, maps)) = self.offload.fast_path().zip(self.offload.maps()) {
                 self.forwarder
-                    .count_offloaded(|counter| kernel.forwarded(counter));
-                for (IfaceId(from), IfaceId(to), frames) in
-                    self.forwarder.fast_path().between_ifaces()
-                {
-                    ifaces[usize::from(from)].received += frames;
-                    ifaces[usize::from(to)].sent += frames;
-                }
+                    .count_offloaded(|counter| maps.forwarded(counter));
                 let mut for_host = 0;
                 for (counters, iface) in ifaces.iter_mut().zip(0..=u8::MAX) {
                     let bypassed = kernel.bypassed(iface);
-                    counters.received += bypassed.host;
+                    counters.received += bypassed.host + bypassed.received;
+                    counters.sent += bypassed.sent;
                     counters.missed.other_vlan += bypassed.other_vlan;
                     counters.missed.shed += bypassed.shed;
                     for_host += bypassed.host;

@@ -9,8 +9,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use dataplane_core::{
-    AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId, Interface,
-    Limits, LinkReplies, OtherAtms, Progress, Rank, Replacement, ServerSockets,
+    AwaitingFirewall, DatagramKey, FiveTuple, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId,
+    Interface, Limits, LinkReplies, OtherAtms, Progress, Rank, Replacement, ServerSockets,
 };
 use model::Instant;
 use model::command::Control;
@@ -327,12 +327,6 @@ fn assemble(
     }
     tx_queue.gate = offload.kernel.clone();
     forwarder.sample_transfers();
-    if offload.fast_path().is_some() {
-        forwarder.fast_path().enable();
-    }
-    if offload.reports().is_some() {
-        forwarder.enable_hashing_maps();
-    }
     let mut ports = Vec::new();
     let wanted = IfaceId::all().zip(config.ifaces);
     for ((iface, wanted), (interface, (receiver, sender))) in wanted.zip(ifaces) {
@@ -439,7 +433,7 @@ impl Handle {
     /// 256 requests are already queued. If the table has a new connection limit, the call first
     /// resizes the fast path's map.
     pub async fn install(&self, table: ForwardingTable) -> Result<(), Gone> {
-        // Without a service there are no flow entries, and the map's buckets would take megabytes.
+        // Without a service there are no bindings, and the map's buckets would take megabytes.
         let has_services = !table.services.is_empty();
         let connections = if has_services {
             table.connections_max
@@ -582,7 +576,12 @@ impl Handle {
     /// Returns the state of these connections, including packets that the fast path has forwarded.
     pub async fn progress(&self, keys: Vec<ConnectionKey>) -> Result<Vec<Option<Progress>>, Gone> {
         let offload = Arc::clone(&self.shared.offload);
-        let last_use = move |key: &_| offload.fast_path()?.last_use(key).map(Instant::from_nanos);
+        let last_use = move |key: &FiveTuple| {
+            offload
+                .maps()?
+                .last_use(&key.into())
+                .map(Instant::from_nanos)
+        };
         self.read(move |forwarder, now| {
             let keys = keys.iter();
             keys.map(|key| forwarder.progress(key, now, &last_use))

@@ -169,7 +169,7 @@ impl LeaseCell {
 
     fn update_gate(&self, until: u64) {
         if let Some(gate) = self.gate.get() {
-            // Set the epoch first, so that the new deadline never applies to a flow entry from an
+            // Set the epoch first, so that the new deadline never applies to a binding from an
             // earlier epoch.
             gate.set_epoch(self.epoch.load(Ordering::Relaxed));
             gate.set_deadline(until);

@@ -6,25 +6,22 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::{io, thread};
 
-use dataplane_bpf::{Kernel, uses_tc_filters};
-use dataplane_core::{FastPath, Forwarder, HashingMaps, IfaceId};
+use dataplane_bpf::{FastPath, Kernel, uses_tc_filters};
+use dataplane_core::{Forwarder, IfaceId};
 use model::planted::{self, Bug};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tracing::info;
 
-use crate::clock::boottime;
 use crate::handle::EngineConfig;
 use crate::port::Receiver;
 use crate::tc_filters::{FilterKeeper, TcFilters};
 
-/// The maximum number of flow entries in the kernel. At this size the map takes 64 MiB up front,
-/// plus 192 bytes per entry.
-const ENTRIES_MAX: u32 = 1 << 22;
+/// The maximum number of bindings in the kernel. At this size the map takes 64 MiB up front, plus
+/// 192 bytes per binding.
+const BINDINGS_MAX: u32 = 1 << 22;
 
-const WITHOUT_HASHING: &str = "has forwarded short connections in user space";
-
-/// Selects where the packets of established connections are forwarded.
+/// Selects where packets are forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OffloadMode {
     /// Forward in the kernel at the tc ingress hook, if possible.
@@ -46,7 +43,7 @@ pub(crate) struct KernelOffload {
     mode: OffloadMode,
     /// A description of the first BPF setup step that failed, for the operator.
     lack: Mutex<Option<String>>,
-    /// The reason why the map of flow entries does not have the configured size.
+    /// The reason why the map of bindings does not have the configured size.
     wrong_size: Mutex<Option<String>>,
 }
 
@@ -59,12 +56,11 @@ impl KernelOffload {
         }
         offload.mode = config.offload;
         let loaded = match offload.mode {
-            OffloadMode::Off => Kernel::load(0, 0),
+            OffloadMode::Off => Kernel::load(),
             OffloadMode::Auto | OffloadMode::Xdp => {
-                let counters = FastPath::COUNTERS_MAX;
-                Kernel::load_with_hashing(0, counters, &HashingMaps::SIZES).or_else(|error| {
-                    let kernel = Kernel::load(0, counters)?;
-                    offload.note(WITHOUT_HASHING, &error);
+                Kernel::load_with_fast_path().or_else(|error| {
+                    let kernel = Kernel::load()?;
+                    offload.note("forwards in user space, since it lacks its maps", &error);
                     Ok(kernel)
                 })
             }
@@ -88,58 +84,34 @@ impl KernelOffload {
 
     /// Returns the programs if the fast path is enabled.
     pub(crate) fn fast_path(&self) -> Option<&Kernel> {
-        self.kernel
-            .as_deref()
-            .filter(|_| self.mode != OffloadMode::Off)
+        self.kernel.as_deref().filter(|it| it.fast_path().is_some())
     }
 
-    /// Returns the descriptor of the kernel's report ring, if the fast path has hashing maps.
+    pub(crate) fn maps(&self) -> Option<&FastPath> {
+        self.kernel.as_ref()?.fast_path()
+    }
+
+    /// Returns the descriptor of the kernel's ring of reports, if there is a fast path.
     pub(crate) fn reports(&self) -> Option<BorrowedFd<'_>> {
-        self.fast_path()?.reports()
+        self.maps().map(FastPath::reports)
     }
 
-    /// Writes the changed punt bits to the kernel.
-    pub(crate) fn write_punts(&self, forwarder: &mut Forwarder) {
-        if let Some(kernel) = self.fast_path() {
-            for (bit, is_set) in forwarder.take_punts() {
-                kernel.set_punt(bit, is_set);
-            }
-        }
-    }
-
-    /// Fills and enables the hashing maps, which must have been withdrawn.
-    pub(crate) fn publish_hashing_maps(&self, maps: &HashingMaps) {
-        if let Some(kernel) = self.fast_path()
-            && let Err(error) = kernel.publish_hashing_maps(
-                &maps.services,
-                &maps.slots,
-                &maps.templates,
-                &maps.sources,
-            )
-        {
-            self.note(WITHOUT_HASHING, &error);
-        }
-    }
-
-    /// Sizes the map of flow entries for both directions of `connections` connections. The caller
-    /// must install a table afterwards, which makes the engine create the entries again.
+    /// Sizes the map of bindings for both directions of `connections` connections, and for the
+    /// keys of those that are ending. The engine fills a new map in its next batch.
     pub(crate) async fn resize(&self, connections: usize) {
-        let Some(kernel) = self
-            .kernel
-            .clone()
-            .filter(|_| self.mode != OffloadMode::Off)
-        else {
+        let Some((kernel, maps)) = self.kernel.clone().zip(self.maps()) else {
             return;
         };
-        let wanted = u32::try_from(connections.saturating_mul(2)).unwrap_or(u32::MAX);
-        let wanted = wanted.min(ENTRIES_MAX);
+        let wanted = u32::try_from(connections.saturating_mul(5) / 2).unwrap_or(u32::MAX);
+        let wanted = wanted.min(BINDINGS_MAX);
         let resize = async {
-            if kernel.entries_max() == wanted {
+            if maps.bindings_max() == wanted {
                 return Ok(());
             }
             // Resize on a separate thread, because the system calls block.
             let (done, result) = oneshot::channel();
-            let resize = move || drop(done.send(kernel.resize(wanted, || boottime().as_nanos())));
+            let resized = move || kernel.fast_path().map_or(Ok(()), |it| it.resize(wanted));
+            let resize = move || drop(done.send(resized()));
             thread::Builder::new()
                 .name("bpf-resize".to_owned())
                 .spawn(resize)?;
@@ -153,13 +125,10 @@ impl KernelOffload {
 
     /// Adapts the programs to the table that `forwarder` has just installed. Call this before any
     /// new VIP is announced.
-    pub(crate) fn follow_table(&self, forwarder: &mut Forwarder) {
+    pub(crate) fn follow_table(&self, forwarder: &Forwarder) {
         let Some(kernel) = self.fast_path() else {
             return;
         };
-        if kernel.take_resized() {
-            forwarder.fast_path().invalidate_all();
-        }
         let all = forwarder.cluster_addresses();
         if let Err(error) = kernel.set_bypass(&all.balanced, &all.floating, &all.behind_nat) {
             self.note("has copied its host's own traffic to user space", &error);
@@ -251,12 +220,13 @@ pub(crate) mod tests {
     use rustix::thread::{UnshareFlags, unshare_unsafe};
 
     use super::*;
+    use crate::clock::boottime;
     use crate::port::{self, Outbox, PortKind, Push};
 
     #[test]
     fn what_is_marked_passes_before_the_deadline_only() {
         if !lacks_bpf() {
-            in_a_namespace(|| check_gate(&Kernel::load(0, 0).unwrap()));
+            in_a_namespace(|| check_gate(&Kernel::load().unwrap()));
         }
     }
 
@@ -275,7 +245,7 @@ pub(crate) mod tests {
         }
         in_a_namespace(|| {
             if use_tc_filters() {
-                attach(&Kernel::load(0, 0).unwrap()).unwrap();
+                attach(&Kernel::load().unwrap()).unwrap();
                 check_restoring();
             }
         });

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 
 use dataplane_bpf::{Kernel, TX_MARK};
-use dataplane_core::{DatagramKey, FlowKey, IfaceId, Lease, MacAddr, Sink, TsoParams};
+use dataplane_core::{DatagramKey, FiveTuple, IfaceId, Lease, MacAddr, Sink, TsoParams};
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::phase::Update;
@@ -378,8 +378,9 @@ impl Sink for TxQueue {
         }
     }
 
-    fn last_use(&self, key: &FlowKey) -> Option<Instant> {
-        self.gate.as_ref()?.last_use(key).map(Instant::from_nanos)
+    fn last_use(&self, key: &FiveTuple) -> Option<Instant> {
+        let maps = self.gate.as_ref()?.fast_path()?;
+        maps.last_use(&key.into()).map(Instant::from_nanos)
     }
 
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {

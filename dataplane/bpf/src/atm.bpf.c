@@ -11,6 +11,16 @@
 #include "gate.bpf.h"
 #include "fence.bpf.h"
 
+// Returns how many bytes user space gets of a frame that the kernel does not forward.
+INLINE int leave(struct __sk_buff *skb)
+{
+	if (bypass(skb, true))
+		return 0;
+	// The pnet port cannot see VLAN tags, so truncate frames from other VLANs to a length that it
+	// recognizes.
+	return is_other_vlan(skb) ? OTHER_VLAN_LEN : skb->len;
+}
+
 // The packet socket's filter. It alone decides whether a frame takes the fast path, goes to user
 // space or is left to the host. It runs before the tc ingress hook, on the same CPU.
 SEC("socket") int atm_filter(struct __sk_buff *skb)
@@ -22,11 +32,14 @@ SEC("socket") int atm_filter(struct __sk_buff *skb)
 	// Without services, nearly all frames are the host's, and need no lookup of a flow.
 	if ((shared->roles & ~FLOATING) == ROLES_VALID && bypass(skb, false))
 		return 0;
-	if (take(skb) || withhold(skb, work, shared) || bypass(skb, true))
-		return 0;
-	// The pnet port cannot see VLAN tags, so truncate frames from other VLANs to a length that it
-	// recognizes.
-	return is_other_vlan(skb) ? OTHER_VLAN_LEN : skb->len;
+	if (!is_bound(skb, work, shared)) {
+		if (withhold(skb, work, shared))
+			return 0;
+		if (!open_connection(work, shared))
+			return leave(skb);
+	}
+	work->taken = skb->len;
+	return 0;
 }
 
 // Runs at the tc ingress hook, and sends the frame that the filter has claimed.
@@ -39,7 +52,10 @@ SEC("classifier") int atm_forward(struct __sk_buff *skb)
 // the socket filter directly, because it omits the Ethernet header.
 SEC("classifier") int atm_rehearse(struct __sk_buff *skb)
 {
-	take(skb);
+	struct work *work = only(&atm_work);
+	volatile struct shared *shared = only(&atm_shared);
+	if (work && shared && (is_bound(skb, work, shared) || open_connection(work, shared)))
+		work->taken = skb->len;
 	return send_taken(skb);
 }
 
@@ -54,17 +70,22 @@ SEC("classifier") int atm_rehearse_bypass(struct __sk_buff *skb)
 SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 {
 	struct work *work = only(&atm_work);
-	if (!work)
+	volatile struct shared *shared = only(&atm_shared);
+	if (!work || !shared)
 		return XDP_PASS;
 	work->interface_in = xdp->ingress_ifindex;
-	work->is_to_host = work->is_admitted = false;
-	if (!decide(work, xdp, true, xdp_get_buff_len(xdp), 0))
+	work->is_to_host = work->may_open = false;
+	work->is_xdp = true;
+	if (!parse_frame(work, xdp, true, xdp_get_buff_len(xdp), 0))
+		return XDP_PASS;
+	// Only tc can show a first packet to the firewall.
+	if (!follow_binding(work, shared) && (shared->screens || !open_connection(work, shared)))
 		return XDP_PASS;
 	bool failed = false;
-	if (work->entry.action == NAT)
+	if (work->path.action == NAT)
 		failed = work->key.is_ipv6 ? xdp_nat(xdp, work, 40) : xdp_nat(xdp, work, 20);
-	else if (work->entry.action != DIRECT)
-		failed = work->entry.action == TUNNEL6 ? xdp_tunnel(xdp, work, 40) : xdp_tunnel(xdp, work, 20);
+	else if (work->path.action != DIRECT)
+		failed = work->path.action == TUNNEL6 ? xdp_tunnel(xdp, work, 40) : xdp_tunnel(xdp, work, 20);
 	if (failed || xdp_store_bytes(xdp, 0, work->out.link, ETH_HLEN)) {
 		lose();
 		return XDP_DROP;

@@ -1,58 +1,29 @@
-// Decides whether the kernel forwards a frame, and where to (ADR-0022).
+// Decides whether the kernel forwards a frame, and where to (ADR-0065).
+//
+// A binding gives a five-tuple its service and server, and their path says how to get there. A
+// first packet without a binding gets one by a rule. All else goes to user space unchanged.
 
-// Returns whether the copied flow entry is consistent, by verifying its seal (a hash of the key and
-// the contents). The map reuses a deleted entry's memory immediately, even while a program is
-// reading it.
-INLINE bool is_sealed(const struct work *work)
+// The kind and the length of the MSS option, as a little-endian word.
+#define MSS_OPTION 0x0402
+// The bits of a `struct clients`, apart from its `prefix_len`.
+#define CLIENTS_BITS (8 * (sizeof(struct clients) - 4))
+
+// A hash map reuses a deleted entry's memory at once, even while a program is reading it. A value
+// therefore has a seal: a hash of its key and its other words.
+INLINE __u64 seal_words(__u64 seal, const void *words, int count)
 {
-	const __u64 *key = (const void *)&work->key, *entry = (const void *)&work->entry;
-	__u64 seal = 0;
 #pragma unroll
-	for (int at = 0; at < 14; at++)
-		seal = ((seal << 23 | seal >> 41) ^ (at < 5 ? key[at] : entry[at - 3])) * 0x2545f491;
-	return seal == work->entry.seal;
+	for (int at = 0; at < count; at++)
+		seal = ((seal << 23 | seal >> 41) ^ ((const __u64 *)words)[at]) * 0x2545f491;
+	return seal;
 }
 
-// Returns whether `work->entry` is valid and covers the frame, and prepares the link header if so.
-INLINE bool applies(struct work *work, volatile struct shared *shared, bool is_xdp)
+CALLED __u64 seal_binding(const struct key *key, const struct binding *binding)
 {
-	const struct flow_entry *entry = &work->entry;
-	if (shared->interfaces[entry->iface_in] != work->interface_in ||
-	    !(work->is_to_host || is_same_address(work->in.link, entry->link_in)))
-		return false;
-	if (work->packet_len > entry->mtu || (entry->action >= TUNNEL4 && work->ip_len > 0xffff - 40))
-		return false;
-	const __u32 *offset = map_lookup_elem(&atm_offsets, &entry->counter);
-	if (!offset || entry->generation != (__u32)(shared->generation + *offset))
-		return false;
-	__u64 now = work->now = ktime_get_boot_ns();
-	if (now >= shared->deadline || entry->epoch != (__u32)shared->epoch || now < shared->paused_until)
-		return false;
-	work->interface_out = shared->interfaces[entry->iface_out];
-	copy(work->out.link, entry->link_out, 12);
-	work->out.type = work->in.type;
-	// Leave frames for a different egress interface to tc, because some drivers silently drop frames
-	// that XDP redirects.
-	return is_xdp ? work->interface_out == work->interface_in : work->interface_out != 0;
+	return seal_words(seal_words(1, key, 5), &binding->flow, 4);
 }
 
-INLINE bool has_flow_entry(struct work *work, volatile struct shared *shared, bool is_xdp)
-{
-	void *entries = only(&atm_entries);
-	if (!entries || work->changes_state)
-		return false;
-	struct flow_entry *found = map_lookup_elem(entries, &work->key);
-	if (!found)
-		return false;
-	work->entry = *found;
-	asm volatile("" ::: "memory");
-	if (!is_sealed(work) || !applies(work, shared, is_xdp))
-		return false;
-	found->last_use = work->now;
-	return true;
-}
-
-// This function and `hash_address` must match dataplane/core/src/scheduler/hash.rs.
+// This function and `hash_address` repeat dataplane/core/src/scheduler/hash.rs.
 INLINE __u64 hash_word(__u64 hash, __u64 word)
 {
 	word = (hash ^ word) + 0x9e3779b97f4a7c15;
@@ -61,23 +32,12 @@ INLINE __u64 hash_word(__u64 hash, __u64 word)
 	return word ^ word >> 31;
 }
 
-// Hashes the source address without its last `host_bits`, which are fewer than it has.
-INLINE __u64 hash_address(__u64 seed, const struct key *key, __u8 host_bits)
+INLINE __u64 hash_address(const struct key *key)
 {
 	const __u64 *half = (const void *)key->addresses.source;
-	__u64 mask = ~0ull << host_bits % 64;
 	if (!key->is_ipv6)
-		return hash_word(seed, __builtin_bswap32(key->addresses.source[0]) & mask);
-	seed = hash_word(seed, __builtin_bswap64(half[0]) & (host_bits < 64 ? ~0ull : mask));
-	return hash_word(seed, __builtin_bswap64(half[1]) & (host_bits < 64 ? mask : 0));
-}
-
-// Returns a word of an array, or `missing` if there is none at this index.
-INLINE __u64 word_at(struct work *work, void *map, __u32 index, __u64 missing)
-{
-	work->index = index;
-	const volatile __u64 *word = map_lookup_elem(map, &work->index);
-	return word ? *word : missing;
+		return hash_word(0, __builtin_bswap32(key->addresses.source[0]));
+	return hash_word(hash_word(0, __builtin_bswap64(half[0])), __builtin_bswap64(half[1]));
 }
 
 // An atomic exchange is the only full memory barrier that BPF has.
@@ -86,136 +46,269 @@ INLINE void memory_barrier(struct work *work)
 	__sync_lock_test_and_set(&work->barrier, 0);
 }
 
-// Returns the 1-based index of a sticky client's template, or 0 if the client is not cached. The
-// low bits of its hash select a word, which has the other bits and the index.
-INLINE __u16 find_client(struct work *work)
+// Completes a reply's path with the route to its client, and sets its new five-tuple.
+INLINE bool route_reply(struct work *work, volatile struct shared *shared)
 {
-	__u32 first = work->homes.table * SLOT_WORDS;
-	__u64 secret = word_at(work, &atm_slots, first + CLIENTS, 0);
-	__u64 hash = hash_address(secret, &work->key, work->homes.host_bits);
-	__u64 word = word_at(work, &atm_slots, first + hash % CLIENTS, 0);
-	return word / CLIENTS == hash / CLIENTS ? word % CLIENTS : 0;
+	const struct flow *flow = &work->binding.flow;
+	work->clients.prefix_len = CLIENTS_BITS;
+	work->clients.scope = shared->routes_scope;
+	copy(work->clients.vip, work->path.addresses.source, 16);
+	work->clients.port = work->clients.protocol = 0;
+	work->clients.is_ipv6 = work->key.is_ipv6;
+	copy(work->clients.address, flow->client, 16);
+	const struct egress *egress = map_lookup_elem(&atm_routes, &work->clients);
+	if (!egress)
+		return false;
+	work->path.egress = *egress;
+	copy(work->to.addresses.destination, flow->client, 16);
+	work->to.ports = flow->vip_port | flow->client_port << 16;
+	return true;
 }
 
-// Like `find_client`, for the Maglev slot of a hash.
-INLINE __u16 find_slot(struct work *work, __u64 hash)
+// Sets the five-tuple that a NAT server gets.
+INLINE void translate_request(struct work *work)
 {
-	__u64 slot = (hash >> 32) * SLOTS >> 32;
-	return word_at(work, &atm_slots, work->homes.table * SLOT_WORDS + slot / 4, 0) >> slot % 4 * 16;
+	__u16 source_port = work->binding.source_port;
+	if (!work->path.has_source || !source_port) {
+		copy(work->to.addresses.source, work->key.addresses.source, 16);
+		source_port = work->key.ports;
+	}
+	work->to.ports = source_port | (work->path.port ?: work->key.ports >> 16) << 16;
 }
 
-// Copies the template for the segment's hashed server to `work->entry`, and stores the template's
-// index in `work->index`. Returns false if there is no template, or if user space must handle this
-// connection or source.
-INLINE bool find_template(struct work *work)
+// Lowers the MSS of a SYN as `clamp_mss` does. Returns false if that option may come later.
+INLINE bool clamp_mss(struct work *work)
 {
-	work->service = work->key;
-	__builtin_memset(work->service.addresses.source, 0, 16);
-	work->service.ports &= 0xffff0000;
-	const struct service *homes = map_lookup_elem(&atm_services, &work->service);
-	if (!homes)
-		return false;
-	work->homes = *homes;
-	__u64 address = hash_address(0, &work->key, 0);
-	__u64 hash = hash_word(address, swap16(work->key.ports));
-	if (word_at(work, &atm_vetoes, hash % VETOES / 64, -1) >> hash % 64 & 1)
-		return false;
-	__u16 number = work->homes.rule == BY_CLIENT ? find_client(work) :
-		find_slot(work, work->homes.rule == BY_ADDRESS ? address : hash);
-	work->index = number - 1;
-	const struct flow_entry *template = map_lookup_elem(&atm_templates, &work->index);
-	if (!template)
-		return false;
-	work->entry = *template;
-	work->client.prefix_len = 160;
-	work->client.is_ipv6 = work->key.is_ipv6;
-	copy(work->client.address, work->key.addresses.source, 16);
-	const __u32 *only_on = map_lookup_elem(&atm_sources, &work->client);
-	return (!only_on || *only_on == work->entry.iface_in) &&
-	       !is_same_address(work->in.link, work->in.link + 3);
+	if ((__u16)work->option != MSS_OPTION)
+		return !(__u8)work->option;
+	const __u16 max = work->path.egress.mtu - (work->key.is_ipv6 ? 60 : 40);
+	if (swap16(work->option >> 16) > max)
+		work->new_option = MSS_OPTION | swap16(max) << 16;
+	return true;
 }
 
-// Invalidates the flow entry of a closing connection. User space removes the entry only when it
-// reads the report. Until then, the entry would hide a new handshake on the same ports.
-INLINE void void_flow_entry(struct work *work)
+// Returns whether the path of `work->binding` has this right and can carry the frame. If so, it
+// prepares the new five-tuple and the link header.
+CALLED bool find_path(struct work *work, volatile struct shared *shared, enum right right)
 {
-	void *entries = only(&atm_entries);
-	struct flow_entry *found = entries ? map_lookup_elem(entries, &work->key) : 0;
-	if (found)
-		found->mtu = 0;
-}
-
-// Returns whether the segment can go to its hashed server, and reports it to user space if so
-// (ADR-0034).
-INLINE bool goes_home(struct work *work, volatile struct shared *shared, bool is_xdp)
-{
-	work->homes_version = shared->homes_version;
-	if (!work->homes_version || work->key.protocol != IPPROTO_TCP)
+	const struct binding *binding = &work->binding;
+	work->mac = shared->macs[binding->iface];
+	const __u16 *own = (const void *)&work->mac;
+	if (shared->interfaces[binding->iface] != work->interface_in ||
+	    !(work->is_to_host || is_same_address(work->in.link, own)) ||
+	    is_same_address(work->in.link + 3, own))
 		return false;
-	if (work->is_syn && shared->screens && !work->is_admitted)
+	work->path_key.service = binding->flow.service;
+	work->path_key.server = binding->flow.server;
+	work->path_key.is_reply = binding->is_reply;
+	const struct path *found = map_lookup_elem(&atm_paths, &work->path_key);
+	if (!found)
 		return false;
-	memory_barrier(work);
-	if (!find_template(work) || !applies(work, shared, is_xdp))
+	work->path = *found;
+	asm volatile("" ::: "memory");
+	const struct path *path = &work->path;
+	if (path->seal != seal_words(seal_words(1, &work->path_key, 1), &path->addresses, 7) ||
+	    path->right < right)
 		return false;
-	struct report *report = ringbuf_reserve(&atm_reports, sizeof(*report), 0);
-	if (!report) {
-		// A connection whose end went unreported would count as open for hours.
-		if (work->changes_state && !work->is_syn)
+	work->to.addresses = path->addresses;
+	work->new_option = work->option;
+	if (path->action == NAT) {
+		if (!binding->is_reply)
+			translate_request(work);
+		else if (!route_reply(work, shared))
 			return false;
-		__sync_fetch_and_or(&shared->unreported, 1ull << work->homes.table % 64);
+		if (!clamp_mss(work))
+			return false;
 	}
-	// The barrier ensures that either user space sees the reserved report or the bit, or this
-	// program sees that the maps were withdrawn.
+	if (work->packet_len > path->egress.mtu || (path->action >= TUNNEL4 && work->ip_len > 0xffff - 40))
+		return false;
+	work->interface_out = shared->interfaces[path->egress.iface];
+	copy(work->out.link, path->egress.link, 12);
+	work->out.type = work->in.type;
+	// Leave frames for a different egress interface to tc, because some drivers silently drop frames
+	// that XDP redirects.
+	return work->is_xdp ? work->interface_out == work->interface_in : work->interface_out != 0;
+}
+
+// Prepares the binding of a new connection's replies.
+INLINE void reverse(struct work *work)
+{
+	struct key *key = &work->reply_key;
+	*key = work->key;
+	copy(key->addresses.destination, work->key.addresses.source, 16);
+	copy(key->addresses.source, work->key.addresses.destination, 16);
+	__u32 ports = work->key.ports;
+	asm volatile("" ::: "memory");
+	if (work->path.action == NAT) {
+		copy(key->addresses.source, work->to.addresses.destination, 16);
+		ports = work->to.ports;
+	}
+	key->ports = ports >> 16 | ports << 16;
+	work->reply = work->binding;
+	work->reply.is_reply = true;
+	work->reply.iface = work->path.egress.iface;
+	work->reply.seal = seal_binding(key, &work->reply);
+}
+
+// Returns false if the map is full, or if another connection has one of the keys.
+INLINE bool insert(struct work *work)
+{
+	void *bindings = only(&atm_bindings);
+	if (!bindings)
+		return false;
+	if (work->path.has_replies && map_update_elem(bindings, &work->reply_key, &work->reply, BPF_NOEXIST))
+		return false;
+	if (!map_update_elem(bindings, &work->key, &work->binding, BPF_NOEXIST))
+		return true;
+	if (work->path.has_replies)
+		map_delete_elem(bindings, &work->reply_key);
+	return false;
+}
+
+// Lets a first packet pass without a binding, because user space is too far behind to learn of it.
+// The connection is then untracked, as with a full table.
+INLINE bool overflow(struct work *work, volatile struct shared *shared)
+{
+	void *bindings = only(&atm_bindings);
+	if (!bindings || (work->path.has_replies && map_lookup_elem(bindings, &work->reply_key)))
+		return false;
+	const __u16 service = work->binding.flow.service;
+	__sync_fetch_and_or(&shared->unreported[service / 64], 1ull << service % 64);
+	shared->has_unreported = true;
 	memory_barrier(work);
-	bool is_current = shared->homes_version == work->homes_version;
-	if (!report)
-		return is_current;
-	if (!is_current) {
-		ringbuf_discard(report, BPF_RB_NO_WAKEUP);
+	return shared->version == work->version;
+}
+
+// Tells user space of the packet, and inserts its bindings if they are new. Returns false if the
+// packet must go there itself.
+CALLED bool report(struct work *work, volatile struct shared *shared)
+{
+	struct report *slot = ringbuf_reserve(&atm_reports, sizeof(*slot), 0);
+	if (!slot)
+		return !work->is_bound && overflow(work, shared);
+	// Either user space sees the reserved report and waits for it, or this program sees the new
+	// version. So user space knows every binding.
+	memory_barrier(work);
+	if (shared->version != work->version || (!work->is_bound && !insert(work))) {
+		ringbuf_discard(slot, BPF_RB_NO_WAKEUP);
 		return false;
 	}
-	copy(report->client, work->key.addresses.source, 16);
+	struct report *report = &work->report;
+	report->flow = work->binding.flow;
+	report->tcp = work->in.v4.transport.tcp;
+	report->len = work->ip_len - 20;
+	asm volatile("" ::: "memory");
 	if (work->key.is_ipv6) {
 		report->tcp = work->in.v6.transport.tcp;
 		report->len = work->ip_len - 40;
-	} else {
-		report->tcp = work->in.v4.transport.tcp;
-		report->len = work->ip_len - 20;
 	}
-	report->template = work->index;
-	if (report->tcp.fin || report->tcp.rst)
-		void_flow_entry(work);
+	report->is_reply = work->binding.is_reply;
+	report->is_new = !work->is_bound;
+	*slot = *report;
 	__u64 wake_at = shared->wake_at;
 	if (wake_at && ringbuf_query(&atm_reports, BPF_RB_AVAIL_DATA) >= wake_at) {
 		shared->wake_at = 0;
-		ringbuf_submit(report, BPF_RB_FORCE_WAKEUP);
+		ringbuf_submit(slot, BPF_RB_FORCE_WAKEUP);
 	} else {
-		ringbuf_submit(report, BPF_RB_NO_WAKEUP);
+		ringbuf_submit(slot, BPF_RB_NO_WAKEUP);
 	}
 	return true;
 }
 
-// Returns whether the fast path forwards this frame of `len` bytes. `segment` is the GSO segment
-// size, or 0 if this is not a GSO frame.
-INLINE bool decide(struct work *work, void *frame, bool is_xdp, __u32 len, __u32 segment)
+// Returns whether the parsed frame is forwarded by its binding. Otherwise `may_open` says whether
+// `open_connection` may still forward it.
+INLINE bool follow_binding(struct work *work, volatile struct shared *shared)
 {
-	// Load as many bytes of the IP and transport headers as the frame's length allows.
-	__u32 loaded = len >= 74 ? 74 : len >= 62 ? 62 : len >= 54 ? 54 : 42;
-	if ((is_xdp ? xdp_load_bytes : skb_load_bytes)(frame, 0, work->in.link, loaded))
+	const __u64 now = ktime_get_boot_ns();
+	if (now >= shared->deadline || shared->epoch != shared->bindings_epoch || now < shared->paused_until)
 		return false;
-	__u32 headers = parse(work), end = ETH_HLEN + work->ip_len;
-	// Bytes after the IP packet are allowed only as padding up to the minimum Ethernet frame size.
-	if (!headers || end > len || (end < len && len > ETH_ZLEN))
+	work->version = shared->version;
+	void *bindings = only(&atm_bindings);
+	if (!bindings)
 		return false;
-	// Leave UDP GSO frames to user space, because the server would decapsulate one as a single large
-	// datagram.
-	if (segment && (work->key.protocol != IPPROTO_TCP || segment < SEGMENT_MIN))
+	const bool opens = work->is_syn || work->key.protocol == IPPROTO_UDP;
+	struct binding *found = map_lookup_elem(bindings, &work->key);
+	if (!found) {
+		work->is_bound = false;
+		work->may_open = opens;
 		return false;
-	work->packet_len = segment ? headers + segment : work->ip_len;
-	// Count the headers once for each segment of a GSO frame, as `Volume::of_frame` does.
-	__u32 further = segment && work->ip_len > headers ? (work->ip_len - headers - 1) / segment : 0;
-	work->packets = 1 + further;
-	work->bytes = work->ip_len + further * headers;
-	volatile struct shared *shared = only(&atm_shared);
-	return shared && (has_flow_entry(work, shared, is_xdp) || goes_home(work, shared, is_xdp));
+	}
+	work->binding = *found;
+	asm volatile("" ::: "memory");
+	if (work->binding.seal != seal_binding(&work->key, &work->binding))
+		return false;
+	if (work->binding.mode == QUIET) {
+		if (work->changes_state || !find_path(work, shared, TO_FORWARD))
+			return false;
+		found->last_use = now;
+		return true;
+	}
+	work->is_bound = true;
+	if (work->binding.mode != REPORT || !work->version)
+		return false;
+	// The client may be using the ports of a closed connection again.
+	if (work->is_syn || (opens && !work->binding.is_reply)) {
+		work->may_open = !work->binding.is_reply;
+		return false;
+	}
+	return find_path(work, shared, TO_REPORT) && report(work, shared);
+}
+
+// Replaces the table in `work->rule` by the server that it has for the client.
+INLINE bool find_slot(struct work *work)
+{
+	__u64 hash = hash_address(&work->key);
+	if (work->rule.choice == BY_ADDRESS_AND_PORT)
+		hash = hash_word(hash, swap16(work->key.ports));
+	const __u64 slot = (hash >> 32) * SLOTS >> 32;
+	work->page_key.table = work->rule.target;
+	work->page_key.page = slot / PAGE_SLOTS;
+	const __u16 *servers = map_lookup_elem(&atm_slots, &work->page_key);
+	__u64 at = slot % PAGE_SLOTS;
+	// The verifier knows no bound of a remainder.
+	asm volatile("" : "+r"(at));
+	if (!servers || at >= PAGE_SLOTS)
+		return false;
+	work->rule.target = servers[at];
+	return true;
+}
+
+// Returns whether a first packet goes to its hashed server.
+INLINE bool open_connection(struct work *work, volatile struct shared *shared)
+{
+	if (!work->may_open || !work->version)
+		return false;
+	memory_barrier(work);
+	work->clients.prefix_len = CLIENTS_BITS;
+	work->clients.scope = shared->rules_scope;
+	copy(work->clients.vip, work->key.addresses.destination, 16);
+	work->clients.port = work->key.ports >> 16;
+	work->clients.protocol = work->key.protocol;
+	work->clients.is_ipv6 = work->key.is_ipv6;
+	copy(work->clients.address, work->key.addresses.source, 16);
+	const struct rule *rule = map_lookup_elem(&atm_rules, &work->clients);
+	if (!rule)
+		return false;
+	work->rule = *rule;
+	if (work->rule.choice != BY_CLIENT && !find_slot(work))
+		return false;
+	struct binding *binding = &work->binding;
+	if (work->is_bound)
+		return binding->flow.service == work->rule.service && binding->flow.server == work->rule.target &&
+		       find_path(work, shared, TO_OPEN) && report(work, shared);
+	*binding = (struct binding){
+		.flow.client_port = work->key.ports,
+		.flow.vip_port = work->key.ports >> 16,
+		.flow.service = work->rule.service,
+		.flow.server = work->rule.target,
+		.mode = REPORT,
+		.iface = work->rule.iface,
+	};
+	copy(binding->flow.client, work->key.addresses.source, 16);
+	binding->seal = seal_binding(&work->key, binding);
+	if (!find_path(work, shared, TO_OPEN))
+		return false;
+	if (work->path.has_replies)
+		reverse(work);
+	return report(work, shared);
 }

@@ -20,7 +20,7 @@ INLINE void count_frame(struct __sk_buff *skb, struct volume *volume)
 }
 
 // Takes the last words of both addresses, and space for the index.
-INLINE struct handshake *find_handshake(__u32 address, __u32 client, __u32 *index)
+CALLED struct handshake *find_handshake(__u32 address, __u32 client, __u32 *index)
 {
 	*index = hash_word(address, client) % HANDSHAKES;
 	return map_lookup_elem(&atm_handshakes, index);
@@ -62,7 +62,7 @@ INLINE void count_floating(struct __sk_buff *skb, struct work *work)
 	struct floating *traffic = map_lookup_elem(&atm_floating, work->address);
 	if (!traffic)
 		return;
-	count_frame(skb, &traffic->in);
+	count_frame(skb, &traffic->received);
 	const bool is_ipv6 = work->in.type == swap16(ETH_P_IPV6);
 	const __u8 protocol = CHOOSE(is_ipv6, work->in.v6.ip.nexthdr, work->in.v4.ip.protocol);
 	const __u32 transport = ETH_HLEN + (is_ipv6 ? 40 : work->in.v4.ip.ihl * 4);
@@ -114,7 +114,7 @@ INLINE bool is_for_host(struct __sk_buff *skb, struct work *work, volatile struc
 }
 
 // Returns true if the frame's service has used up its share of the queue to user space (ADR-0016).
-// The frames that `take` could not parse, such as fragments, have one share together. CPUs may
+// The frames that `is_bound` could not parse, such as fragments, have one share together. CPUs may
 // overwrite each other's counts, which only admits more.
 INLINE bool exceeds_backlog(struct work *work, volatile struct shared *shared)
 {

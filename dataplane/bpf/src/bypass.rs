@@ -9,11 +9,10 @@ use std::sync::atomic::Ordering;
 use aya::maps::{HashMap, MapData, PerCpuHashMap, PerCpuValues};
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 
-use crate::hashing::update;
-use crate::shared::SharedField;
+use crate::shared::field;
 use crate::{Kernel, flatten_error};
 
-// The bits of `enum role` in atm.bpf.c.
+// The bits of `enum role` in maps.bpf.h.
 const BALANCED: u32 = 1;
 const FLOATING: u32 = 2;
 const BEHIND_NAT: u32 = 4;
@@ -48,6 +47,9 @@ pub struct Bypassed {
     pub other_vlan: u64,
     /// Frames that were dropped, because too many of their service were waiting.
     pub shed: u64,
+    /// Frames that the fast path has received here and forwarded, and those that it has sent here.
+    pub received: u64,
+    pub sent: u64,
 }
 
 impl Roles {
@@ -104,11 +106,11 @@ impl Kernel {
         }
         let mut roles = self.roles.lock();
         if roles.contents != wanted {
-            self.store(SharedField::Roles, 0);
+            self.shared.store(field!(roles), 0);
             roles.update(&wanted)?;
         }
         let all = wanted.values().fold(ROLES_VALID, |all, roles| all | roles);
-        self.store(SharedField::Roles, all.into());
+        self.shared.store(field!(roles), all.into());
         Ok(())
     }
 
@@ -116,7 +118,7 @@ impl Kernel {
     /// `is_drained` all frames. They no longer count against their services.
     pub fn end_round(&self, is_drained: bool) {
         self.shared
-            .field(SharedField::Round)
+            .word(field!(round))
             .fetch_add(1 + u64::from(is_drained), Ordering::Relaxed);
     }
 
@@ -125,10 +127,12 @@ impl Kernel {
     pub fn bypassed(&self, iface: u8) -> Bypassed {
         let mut sum = Bypassed::default();
         if let Ok(by_cpu) = self.bypassed.get(&iface.into(), 0) {
-            for [host, other_vlan, shed] in by_cpu.iter() {
+            for [host, other_vlan, shed, received, sent] in by_cpu.iter() {
                 sum.host += host;
                 sum.other_vlan += other_vlan;
                 sum.shed += shed;
+                sum.received += received;
+                sum.sent += sent;
             }
         }
         sum
@@ -171,4 +175,25 @@ pub(crate) const fn address_key(address: IpAddr) -> [u8; 16] {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     }
+}
+
+/// Changes a map's contents from `known` to `wanted`, calling `set` to write or remove each entry.
+fn update<K: Copy + Ord>(
+    known: &mut BTreeMap<K, u32>,
+    wanted: &BTreeMap<K, u32>,
+    mut set: impl FnMut(&K, Option<u32>) -> io::Result<()>,
+) -> io::Result<()> {
+    let keys = known.keys().copied();
+    let stale: Vec<_> = keys.filter(|key| !wanted.contains_key(key)).collect();
+    for key in stale {
+        set(&key, None)?;
+        known.remove(&key);
+    }
+    for (key, value) in wanted {
+        if known.get(key) != Some(value) {
+            set(key, Some(*value))?;
+            known.insert(*key, *value);
+        }
+    }
+    Ok(())
 }

@@ -92,7 +92,7 @@ INLINE void count_reply(struct __sk_buff *skb)
 	struct floating *traffic = map_lookup_elem(&atm_floating, source->address);
 	if (!traffic)
 		return;
-	count_frame(skb, &traffic->out);
+	count_frame(skb, &traffic->sent);
 	sample_reply(skb, source);
 }
 

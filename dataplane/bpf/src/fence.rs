@@ -10,11 +10,11 @@ use aya::maps::MapData;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 
 use crate::bypass::address_key;
-use crate::shared::SharedField;
+use crate::shared::field;
 use crate::{Kernel, flatten_error};
 
 /// Setting this flag in a link index fences the address even while the lease is valid. It must
-/// match `FENCE_ALWAYS` in atm.bpf.c.
+/// match `FENCE_ALWAYS` in maps.bpf.h.
 pub const FENCE_ALWAYS: u32 = 1 << 31;
 
 /// The protocol number that the fence uses for non-first fragments (IPPROTO_FRAGMENT).
@@ -22,7 +22,7 @@ const LATER_FRAGMENT: u8 = 44;
 
 pub(crate) type FenceMap = LpmTrie<MapData, [u8; 20], u32>;
 
-/// A set of packet sources: a prefix of `struct source` in atm.bpf.c.
+/// A set of packet sources: a prefix of `struct source` in maps.bpf.h.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FenceKey {
     bits: u32,
@@ -84,7 +84,7 @@ impl Kernel {
     /// Sets whether any address has [`FENCE_ALWAYS`]. If none does, the fence inspects no packets
     /// before the deadline.
     pub fn set_fence_always(&self, is_used: bool) {
-        let field = self.shared.field(SharedField::FenceAlways);
+        let field = self.shared.word(field!(fence_always));
         field.store(is_used.into(), Ordering::SeqCst);
     }
 }

@@ -14,7 +14,7 @@ INLINE void encapsulate(struct work *work, bool in_ipv6)
 		ip->payload_len = swap16(work->ip_len);
 		ip->nexthdr = protocol;
 		ip->hop_limit = OUTER_TTL;
-		copy((__u64 *)ip + 1, &work->entry.addresses, 32);
+		copy((__u64 *)ip + 1, &work->to.addresses, 32);
 		return;
 	}
 	work->out.type = swap16(ETH_P_IP);
@@ -27,8 +27,8 @@ INLINE void encapsulate(struct work *work, bool in_ipv6)
 		.frag_off = is_ipv6 ? 0 : work->in.v4.ip.frag_off,
 		.ttl = OUTER_TTL,
 		.protocol = protocol,
-		.saddr = work->entry.addresses.source[0],
-		.daddr = work->entry.addresses.destination[0],
+		.saddr = work->to.addresses.source[0],
+		.daddr = work->to.addresses.destination[0],
 	};
 	work->out.v4.ip.check = checksum(&work->out.v4.ip);
 }
@@ -40,17 +40,17 @@ INLINE __u16 translate(struct work *work, bool is_ipv6)
 	if (is_ipv6) {
 		work->out.v6.ip = work->in.v6.ip;
 		work->out.v6.ip.hop_limit--;
-		copy((__u64 *)&work->out.v6.ip + 1, &work->entry.addresses, 32);
+		copy((__u64 *)&work->out.v6.ip + 1, &work->to.addresses, 32);
 	} else {
 		struct iphdr *ip = &work->out.v4.ip;
 		*ip = work->in.v4.ip;
 		ip->ttl--;
-		ip->saddr = work->entry.addresses.source[0];
-		ip->daddr = work->entry.addresses.destination[0];
+		ip->saddr = work->to.addresses.source[0];
+		ip->daddr = work->to.addresses.destination[0];
 		ip->check = 0;
 		ip->check = checksum(ip);
 	}
-	const __u32 *old = (void *)&work->key.addresses, *new = (void *)&work->entry.addresses;
+	const __u32 *old = (void *)&work->key.addresses, *new = (void *)&work->to.addresses;
 	__u64 change = 0;
 #pragma unroll
 	for (int at = 0; at < 8; at += is_ipv6 ? 1 : 4)
@@ -70,12 +70,21 @@ INLINE void lose(void)
 
 INLINE void count(struct work *work)
 {
-	struct forwarded *forwarded = map_lookup_elem(&atm_counters, &work->entry.counter);
+	work->index = work->path.counter;
+	struct forwarded *forwarded = map_lookup_elem(&atm_counters, &work->index);
 	if (forwarded) {
 		forwarded->frames++;
 		forwarded->packets += work->packets;
 		forwarded->bytes += work->bytes;
 	}
+	work->index = work->binding.iface;
+	struct bypassed *from = map_lookup_elem(&atm_bypassed, &work->index);
+	if (from)
+		from->received++;
+	work->index = work->path.egress.iface;
+	struct bypassed *to = map_lookup_elem(&atm_bypassed, &work->index);
+	if (to)
+		to->sent++;
 }
 
 // The rewrite functions return true on failure. `size` is the length of the new IP header.
@@ -98,9 +107,13 @@ INLINE bool tc_nat(struct __sk_buff *skb, struct work *work, __u32 size)
 	if (l4_csum_replace(skb, field, 0, translate(work, size == 40), flags | BPF_F_PSEUDO_HDR) ||
 	    skb_store_bytes(skb, ETH_HLEN, &work->out.v6, size, BPF_F_RECOMPUTE_CSUM))
 		return true;
-	return work->key.ports != work->entry.ports &&
-	       (l4_csum_replace(skb, field, work->key.ports, work->entry.ports, flags | 4) ||
-		skb_store_bytes(skb, ETH_HLEN + size, &work->entry.ports, 4, 0));
+	if (work->option != work->new_option &&
+	    (l4_csum_replace(skb, field, work->option, work->new_option, 4) ||
+	     skb_store_bytes(skb, ETH_HLEN + size + sizeof(struct tcphdr), &work->new_option, 4, 0)))
+		return true;
+	return work->key.ports != work->to.ports &&
+	       (l4_csum_replace(skb, field, work->key.ports, work->to.ports, flags | 4) ||
+		skb_store_bytes(skb, ETH_HLEN + size, &work->to.ports, 4, 0));
 }
 
 INLINE bool xdp_tunnel(struct xdp_md *xdp, struct work *work, __u32 size)
@@ -112,10 +125,15 @@ INLINE bool xdp_tunnel(struct xdp_md *xdp, struct work *work, __u32 size)
 INLINE bool xdp_nat(struct xdp_md *xdp, struct work *work, __u32 size)
 {
 	union transport *header = size == 40 ? &work->out.v6.transport : &work->out.v4.transport;
-	__u64 change = translate(work, size == 40) + (__u64)~work->key.ports + work->entry.ports;
+	__u64 change = translate(work, size == 40) + (__u64)~work->key.ports + work->to.ports;
 	*header = size == 40 ? work->in.v6.transport : work->in.v4.transport;
-	header->ports = work->entry.ports;
+	header->ports = work->to.ports;
 	if (work->key.protocol == IPPROTO_TCP) {
+		if (work->option != work->new_option) {
+			change += (__u64)~work->option + work->new_option;
+			if (xdp_store_bytes(xdp, ETH_HLEN + size + sizeof(struct tcphdr), &work->new_option, 4))
+				return true;
+		}
 		header->tcp.check = ~fold(change + (__u16)~header->tcp.check);
 		return xdp_store_bytes(xdp, ETH_HLEN, &work->out.v6, size + sizeof(struct tcphdr));
 	}
@@ -125,23 +143,19 @@ INLINE bool xdp_nat(struct xdp_md *xdp, struct work *work, __u32 size)
 	return xdp_store_bytes(xdp, ETH_HLEN, &work->out.v6, size + sizeof(struct udphdr));
 }
 
-INLINE bool take(struct __sk_buff *skb)
+// Begins the decision on a frame, and returns whether it is forwarded by its binding.
+INLINE bool is_bound(struct __sk_buff *skb, struct work *work, volatile struct shared *shared)
 {
-	struct work *work = only(&atm_work);
-	if (!work)
-		return false;
 	// If `taken` is still set, the previously claimed frame was never sent: `atm_forward` was
 	// detached, or another tc program consumed the frame.
 	if (work->taken)
 		lose();
 	work->taken = 0;
-	work->is_syn = false;
+	work->is_syn = work->may_open = work->is_xdp = false;
 	work->interface_in = skb->ifindex;
 	work->is_to_host = skb->pkt_type == PACKET_HOST;
-	if (skb->vlan_present || !decide(work, skb, false, skb->len, skb->gso_size))
-		return false;
-	work->taken = skb->len;
-	return true;
+	return !skb->vlan_present && parse_frame(work, skb, false, skb->len, skb->gso_size) &&
+	       follow_binding(work, shared);
 }
 
 INLINE int send_taken(struct __sk_buff *skb)
@@ -151,10 +165,10 @@ INLINE int send_taken(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	work->taken = 0;
 	bool failed = false;
-	if (work->entry.action == NAT)
+	if (work->path.action == NAT)
 		failed = work->key.is_ipv6 ? tc_nat(skb, work, 40) : tc_nat(skb, work, 20);
-	else if (work->entry.action != DIRECT)
-		failed = work->entry.action == TUNNEL6 ? tc_tunnel(skb, work, 40) : tc_tunnel(skb, work, 20);
+	else if (work->path.action != DIRECT)
+		failed = work->path.action == TUNNEL6 ? tc_tunnel(skb, work, 40) : tc_tunnel(skb, work, 20);
 	if (failed || skb_store_bytes(skb, 0, work->out.link, ETH_HLEN, 0)) {
 		lose();
 		return TC_ACT_SHOT;

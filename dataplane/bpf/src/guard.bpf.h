@@ -1,14 +1,11 @@
 // The guard, which hides the forwarder's traffic from the host's own stack, and the screen, which
 // lets the host's firewall judge the first packet of each balanced connection (ADR-0054).
-// atm.bpf.c includes this file.
 //
 // A first packet arrives twice. The first time, the socket filter keeps it from the forwarder, and
 // the guard queues a clone at the same interface and sends the original up the stack. If that
 // survives the input chains, it reaches one of our sockets, whose filter notes the admission and
 // drops it. The clone then arrives, and goes to the forwarder only if it finds that note.
 
-HELPER(long, map_update_elem, void *, const void *, const void *, __u64);
-HELPER(long, map_delete_elem, void *, const void *);
 HELPER(__u32, get_smp_processor_id, void);
 HELPER(long, clone_redirect, void *, __u32, __u64);
 HELPER(long, skb_change_tail, void *, __u32, __u64);
@@ -39,6 +36,11 @@ struct guarded {
 	// The numbers of three sets in `atm_ports`. The set 0 is empty.
 	__u32 service_ports, check_ports, reply_ports;
 	__u32 checked_from[4];
+};
+
+// A key of `atm_blocked`.
+struct network {
+	__u32 prefix_len, is_ipv6, address[4];
 };
 
 // A connection that the kernel itself has sent or routed to a service port of a NAT server.

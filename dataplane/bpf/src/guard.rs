@@ -10,7 +10,7 @@ use aya::maps::{HashMap, MapData, MapError};
 
 use crate::bypass::address_key;
 use crate::mirror::{Hashed, Mirror, Store};
-use crate::{FenceKey, FlowKeyBytes, Kernel, take_map};
+use crate::{FenceKey, Kernel, KeyBytes, take_map};
 
 /// Ranges of ports, each as the IP protocol, the first port and the last.
 pub type PortSet = Vec<(u8, u16, u16)>;
@@ -52,7 +52,7 @@ pub(crate) struct GuardMaps {
     blocked: Mirror<Trie, (IpAddr, u8), u32>,
     macs: Hashed<u32, [u8; 6]>,
     /// Keyed like `struct key`. The first word of a value is its expiry.
-    direct: HashMap<MapData, FlowKeyBytes, [u64; 2]>,
+    direct: HashMap<MapData, KeyBytes, [u64; 2]>,
     /// The number of each set in `ports`. Addresses with the same ports share one.
     sets: BTreeMap<PortSet, u32>,
     last_set: u32,

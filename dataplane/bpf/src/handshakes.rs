@@ -6,11 +6,11 @@
 use std::net::{Ipv6Addr, SocketAddr};
 
 use aya::maps::{Array, MapData};
+use dataplane_maps::Port;
 
 use crate::Kernel;
 
-// These constants must match atm.bpf.c.
-const ENTRY_LEN: usize = 56;
+// The states of a `struct handshake`.
 const UNUSED: u32 = 0;
 const REQUESTED: u32 = 1;
 const SERVED: u32 = 3;
@@ -18,7 +18,20 @@ const SERVED: u32 = 3;
 /// A handshake has failed if it takes longer than the first retransmission (RFC 6298 §2.1).
 const TIMEOUT_NS: u64 = 1_500_000_000;
 
-pub(crate) type HandshakeMap = Array<MapData, [u8; ENTRY_LEN]>;
+pub(crate) type HandshakeMap = Array<MapData, [u8; size_of::<Sample>()]>;
+
+/// The twin of `struct handshake`.
+#[derive(zerocopy_derive::FromBytes)]
+#[repr(C)]
+pub(crate) struct Sample {
+    pub(crate) address: [u8; 16],
+    pub(crate) client: [u8; 16],
+    pub(crate) port: Port,
+    pub(crate) client_port: Port,
+    pub(crate) state: u32,
+    pub(crate) first_syn_at: u64,
+    pub(crate) last_syn_at: u64,
+}
 
 /// A client's attempt to connect to a floating address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,22 +49,19 @@ impl Kernel {
         let now_ns = now_ns.saturating_add_signed(self.ahead.saturating_neg());
         let mut map = self.handshakes.lock();
         let taken = (0..map.len()).filter_map(|index| {
-            let entry = map.get(&index, 0).ok()?;
-            let state = u32::from_ne_bytes(*entry[36..].first_chunk()?);
-            let first_syn_ns = u64::from_ne_bytes(*entry[40..].first_chunk()?);
-            let is_young = now_ns.saturating_sub(first_syn_ns) < TIMEOUT_NS;
+            let entry: Sample = zerocopy::transmute!(map.get(&index, 0).ok()?);
+            let state = entry.state;
+            let is_young = now_ns.saturating_sub(entry.first_syn_at) < TIMEOUT_NS;
             if state == UNUSED || (state != SERVED && is_young) {
                 return None;
             }
-            map.set(index, [0; ENTRY_LEN], 0).ok()?;
-            let end = |address_at: usize, port_at: usize| {
-                let address = Ipv6Addr::from(*entry[address_at..].first_chunk::<16>()?);
-                let port = u16::from_be_bytes(*entry[port_at..].first_chunk()?);
-                Some(SocketAddr::new(address.to_canonical(), port))
+            map.set(index, [0; size_of::<Sample>()], 0).ok()?;
+            let end = |address: [u8; 16], port: Port| {
+                SocketAddr::new(Ipv6Addr::from(address).to_canonical(), port.get())
             };
             matches!(state, REQUESTED | SERVED).then_some(Handshake {
-                address: end(0, 32)?,
-                client: end(16, 34)?,
+                address: end(entry.address, entry.port),
+                client: end(entry.client, entry.client_port),
                 is_served: state == SERVED,
             })
         });

@@ -1,23 +1,26 @@
 //! Loads the BPF programs of `atm.bpf.c`, and reads and writes their maps.
 //!
 //! The egress gate drops marked frames after the lease's deadline (ADR-0006). The fast path
-//! forwards packets by flow entries, which the core builds and this crate treats as opaque bytes
-//! (ADR-0022). The fence drops the packets of floating addresses after the same deadline
-//! (ADR-0030). The bypass keeps the host's own traffic from the engine (ADR-0033). The hashing maps
-//! forward short connections (ADR-0034). The guard hides the VIPs from the host, and the screen
-//! shows first packets to its firewall (ADR-0054). All need CAP_BPF and CAP_NET_ADMIN. The fast
-//! path and the bypass need Linux 6.1, and the others 5.10. Times are nanoseconds of this process's
-//! CLOCK_BOOTTIME.
+//! forwards packets and opens connections by maps that the core fills (ADR-0065). The fence drops
+//! the packets of floating addresses after the same deadline (ADR-0030). The bypass keeps the
+//! host's own traffic from the engine (ADR-0033). The guard hides the VIPs from the host, and the
+//! screen shows first packets to its firewall (ADR-0054). All need CAP_BPF and CAP_NET_ADMIN. The
+//! fast path and the bypass need Linux 6.1, and the others 5.10. Times are nanoseconds of this
+//! process's CLOCK_BOOTTIME.
 //!
 //! A `tunnel` server loads `tunnel.bpf.c` instead (ADR-0058).
 
 mod bypass;
+mod fast_path;
 mod fence;
 mod guard;
 mod handshakes;
-mod hashing;
 mod lasting;
+#[cfg(test)]
+mod layout_tests;
 mod mirror;
+mod raw_map;
+mod reports;
 mod screen;
 mod shared;
 pub mod tcx;
@@ -28,10 +31,10 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::os::fd::BorrowedFd;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::{fmt, io};
 
-use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, MapError, PerCpuArray};
+use aya::maps::{Map, MapData, MapError, PerCpuArray};
 use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
 use aya::programs::{
     Link, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType, TestRun, TestRunOptions,
@@ -42,14 +45,16 @@ use aya::{Ebpf, EbpfLoader};
 use parking_lot::Mutex;
 
 pub use bypass::{Bypassed, FloatingTraffic};
+pub use fast_path::FastPath;
 pub use fence::{FENCE_ALWAYS, FenceKey};
 pub use guard::{GuardRules, Guarded, PortSet};
 pub use handshakes::Handshake;
-pub use hashing::ReportBytes;
 pub use lasting::Lasting;
 pub use screen::{SCREEN_MARK, SCREEN_PRIORITIES};
-use shared::{SharedField, SharedPage};
+use shared::{SharedPage, field};
 pub use tunnel::{DropCounters, TunnelDrops, TunnelObject, TunnelProgram, TunnelRules};
+
+static OBJECT: &[u8] = aya::include_bytes_aligned!("atm.bpf.o");
 
 /// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass. It is
 /// small, because other programs each act on some of the bits from 0x80 up.
@@ -89,45 +94,23 @@ pub fn is_linux_before(major: u8, minor: u8) -> bool {
     !KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(major, minor, 0))
 }
 
-/// The bytes of a `struct key` in atm.bpf.c.
-pub type FlowKeyBytes = [u8; 40];
-
-/// The bytes of a `struct flow_entry` in atm.bpf.c.
-pub type FlowEntryBytes = [u8; 88];
-
-/// `BPF_F_NO_PREALLOC`. The flags of the map of flow entries must match those in atm.bpf.c.
-const NO_PREALLOC: u32 = 1;
-
-type EntryMap = HashMap<MapData, FlowKeyBytes, FlowEntryBytes>;
+/// The bytes of a [`Key`](dataplane_maps::Key). The guard's have IPv4-mapped addresses.
+type KeyBytes = [u8; size_of::<dataplane_maps::Key>()];
 
 /// The BPF programs and maps of one ATM. Dropping this value detaches all that are not
 /// [`Lasting`].
 pub struct Kernel {
     programs: Mutex<Programs>,
-    /// The array in which the programs find the current map of flow entries.
-    current: Mutex<ArrayOfMaps<MapData, EntryMap>>,
-    entries: Mutex<Entries>,
-    counters: PerCpuArray<MapData, [u64; 3]>,
-    offsets: Mutex<Array<MapData, u32>>,
+    fast_path: Option<FastPath>,
     fenced: Mutex<fence::FenceMap>,
     roles: Mutex<bypass::Roles>,
     guard: Mutex<guard::GuardMaps>,
     screen: Mutex<screen::Screen>,
     handshakes: Mutex<handshakes::HandshakeMap>,
-    bypassed: PerCpuArray<MapData, [u64; 3]>,
-    hashing: Option<hashing::HashingMaps>,
-    shared: SharedPage,
+    bypassed: PerCpuArray<MapData, [u64; 5]>,
+    shared: Arc<SharedPage>,
     /// The offset of this process's clock from the kernel's, which is nonzero in a time namespace.
     ahead: i64,
-}
-
-struct Entries {
-    map: EntryMap,
-    max: u32,
-    /// The time at which this map replaced the previous one.
-    since: Option<u64>,
-    /// Set until the caller has been notified that the previous map's entries are lost.
-    is_new: bool,
 }
 
 struct Programs {
@@ -138,108 +121,51 @@ struct Programs {
 }
 
 impl Kernel {
-    /// Loads the BPF object, with capacity for `entries_max` flow entries and `counters_max`
-    /// counters. The egress gate drops all marked frames until a deadline is set.
-    pub fn load(entries_max: u32, counters_max: u32) -> io::Result<Self> {
-        Self::load_with_hashing(entries_max, counters_max, &[])
+    /// Loads the BPF object without a fast path. The egress gate drops all marked frames until a
+    /// deadline is set.
+    pub fn load() -> io::Result<Self> {
+        Self::load_with(false)
     }
 
-    /// Like [`load`](Self::load), but also creates hashing maps unless `sizes` is empty. `sizes`
-    /// gives each map's name and number of entries.
-    pub fn load_with_hashing(
-        entries_max: u32,
-        counters_max: u32,
-        sizes: &[(&str, u32)],
-    ) -> io::Result<Self> {
+    /// Like [`load`](Self::load), but also creates the maps of the [`FastPath`].
+    pub fn load_with_fast_path() -> io::Result<Self> {
+        Self::load_with(true)
+    }
+
+    fn load_with(has_fast_path: bool) -> io::Result<Self> {
         let mut loader = EbpfLoader::new();
-        for (name, size) in sizes {
-            loader.map_max_entries(name, *size);
+        for (name, size) in fast_path::SIZES.into_iter().filter(|_| has_fast_path) {
+            loader.map_max_entries(name, size);
         }
-        if !sizes.is_empty() {
-            loader.map_max_entries("atm_reports", hashing::RING_LEN);
-        }
-        let mut object = loader
-            .btf(None)
-            .map_max_entries("atm_counters", counters_max.max(1))
-            .map_max_entries("atm_offsets", counters_max.max(1))
-            .load(aya::include_bytes_aligned!("atm.bpf.o"))
-            .map_err(flatten_error)?;
+        let mut object = loader.btf(None).load(OBJECT).map_err(flatten_error)?;
         let Some(Map::Array(shared)) = object.map("atm_shared") else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        let shared = SharedPage::new(shared.fd())?;
-        let hashing = (!sizes.is_empty()).then(|| hashing::HashingMaps::new(&mut object, sizes));
-        let hashing = hashing.transpose()?;
-        let (guard, screen) = (
-            guard::GuardMaps::new(&mut object)?,
-            screen::Screen::new(&mut object)?,
-        );
-        let mut map = |name| object.take_map(name).ok_or(io::ErrorKind::NotFound);
-        let offsets = std::fs::read_to_string(TIME_NAMESPACE).unwrap_or_default();
-        let mut current: ArrayOfMaps<MapData, EntryMap> =
-            map("atm_entries")?.try_into().map_err(flatten_error)?;
-        let entries = Entries {
-            map: EntryMap::create(entries_max.max(1), NO_PREALLOC).map_err(flatten_error)?,
-            max: entries_max,
-            since: None,
-            is_new: false,
-        };
-        if entries_max > 0 {
-            current.set(0, &entries.map, 0).map_err(flatten_error)?;
-        }
-        let roles = map("atm_roles")?.try_into().map_err(flatten_error)?;
-        let traffic = map("atm_floating")?.try_into().map_err(flatten_error)?;
+        let shared = Arc::new(SharedPage::new(shared.fd())?);
+        let ahead = boottime_ahead(&std::fs::read_to_string(TIME_NAMESPACE).unwrap_or_default());
+        let fast_path =
+            has_fast_path.then(|| FastPath::new(&mut object, Arc::clone(&shared), ahead));
+        let roles = take_map(&mut object, "atm_roles")?;
+        let traffic = take_map(&mut object, "atm_floating")?;
         Ok(Self {
-            guard: Mutex::new(guard),
-            screen: Mutex::new(screen),
+            fast_path: fast_path.transpose()?,
+            guard: Mutex::new(guard::GuardMaps::new(&mut object)?),
+            screen: Mutex::new(screen::Screen::new(&mut object)?),
             roles: Mutex::new(bypass::Roles::new(roles, traffic)),
-            handshakes: Mutex::new(map("atm_handshakes")?.try_into().map_err(flatten_error)?),
-            bypassed: map("atm_bypassed")?.try_into().map_err(flatten_error)?,
-            current: Mutex::new(current),
-            entries: Mutex::new(entries),
-            counters: map("atm_counters")?.try_into().map_err(flatten_error)?,
-            offsets: Mutex::new(map("atm_offsets")?.try_into().map_err(flatten_error)?),
-            fenced: Mutex::new(map("atm_fenced")?.try_into().map_err(flatten_error)?),
+            handshakes: Mutex::new(take_map(&mut object, "atm_handshakes")?),
+            bypassed: take_map(&mut object, "atm_bypassed")?,
+            fenced: Mutex::new(take_map(&mut object, "atm_fenced")?),
             programs: Mutex::new(Programs {
                 object,
                 links: BTreeMap::new(),
             }),
-            hashing,
             shared,
-            ahead: boottime_ahead(&offsets),
+            ahead,
         })
     }
 
-    /// Returns the maximum number of flow entries.
-    pub fn entries_max(&self) -> u32 {
-        self.entries.lock().max
-    }
-
-    /// Replaces the map of flow entries with an empty one of capacity `max`. The caller must then
-    /// start a new generation, so that the entries are recreated.
-    ///
-    /// This blocks for tens of milliseconds, but does not delay other calls. On an error, the old
-    /// map stays in use. `now` reads the clock.
-    pub fn resize(&self, max: u32, now: impl FnOnce() -> u64) -> io::Result<()> {
-        let mut current = self.current.lock();
-        let map = EntryMap::create(max.max(1), NO_PREALLOC).map_err(flatten_error)?;
-        // Switch the BPF programs to the new map first, so that an entry is never removed from the
-        // new map while they still read the old one. The system call waits until the old map is no
-        // longer in use.
-        current.set(0, &map, 0).map_err(flatten_error)?;
-        let new = Entries {
-            map,
-            max,
-            since: Some(now()),
-            is_new: true,
-        };
-        let _old = std::mem::replace(&mut *self.entries.lock(), new);
-        Ok(())
-    }
-
-    /// Returns whether [`resize`](Self::resize) has replaced the map since the last call.
-    pub fn take_resized(&self) -> bool {
-        std::mem::take(&mut self.entries.lock().is_new)
+    pub const fn fast_path(&self) -> Option<&FastPath> {
+        self.fast_path.as_ref()
     }
 
     /// Attaches the egress gate to an interface in the calling thread's network namespace. Any
@@ -252,7 +178,7 @@ impl Kernel {
     }
 
     /// Attaches the fast path to an interface, replacing the filter of its packet socket. Frames
-    /// that match a flow entry or the [bypass](Self::set_bypass) no longer reach that socket.
+    /// that the kernel forwards or that take the [bypass](Self::set_bypass) no longer reach that socket.
     /// Forwarding ends when the socket is closed.
     pub fn attach_fast_path(
         &self,
@@ -293,7 +219,8 @@ impl Kernel {
     /// Sets the kernel's interface index for `iface`. An index of 0 disables the fast path on that
     /// interface.
     pub fn set_interface(&self, iface: u8, index: u32) {
-        self.store(SharedField::Interface(iface), index.into());
+        self.shared
+            .store(field!(interfaces) + usize::from(iface), index.into());
     }
 
     /// Sets the lease deadline, in nanoseconds of CLOCK_BOOTTIME. A deadline of 0 blocks all marked
@@ -301,96 +228,45 @@ impl Kernel {
     pub fn set_deadline(&self, nanos: u64) {
         // The programs read the machine's clock, regardless of this process's time namespace.
         let machine = nanos.saturating_add_signed(self.ahead.saturating_neg());
-        self.store(SharedField::Deadline, if nanos == 0 { 0 } else { machine });
+        self.shared
+            .store(field!(deadline), if nanos == 0 { 0 } else { machine });
     }
 
-    /// Sets the lease's epoch, which invalidates flow entries of other epochs.
+    /// Sets the lease's epoch. The fast path stops until it is enabled for that one.
     pub fn set_epoch(&self, epoch: u64) {
-        self.store(SharedField::Epoch, epoch);
-    }
-
-    /// Sets the current generation, which invalidates flow entries of other generations.
-    pub fn set_generation(&self, generation: u32) {
-        self.store(SharedField::Generation, generation.into());
-    }
-
-    /// Sets the generation offset for the flow entries that share `counter`. The offset is added to
-    /// the current generation. Fails only if there is no such counter.
-    pub fn set_offset(&self, counter: u32, offset: u32) -> io::Result<()> {
-        let mut offsets = self.offsets.lock();
-        offsets.set(counter, offset, 0).map_err(flatten_error)
-    }
-
-    /// Adds, replaces or removes a flow entry. Returns `false` if the map is full.
-    pub fn set_entry(&self, key: &FlowKeyBytes, entry: Option<&FlowEntryBytes>) -> bool {
-        let entries = &mut self.entries.lock().map;
-        if entry.is_some_and(|entry| entries.insert(key, entry, 0).is_ok()) {
-            return true;
-        }
-        let _there_was_none = entries.remove(key);
-        entry.is_none()
-    }
-
-    /// Returns when a flow entry last forwarded a packet, if ever. For a missing entry, returns the
-    /// time of the last [`resize`](Self::resize), because the entry may have been in use until
-    /// then.
-    pub fn last_use(&self, key: &FlowKeyBytes) -> Option<u64> {
-        let entries = self.entries.lock();
-        let Ok(entry) = entries.map.get(key, 0) else {
-            return entries.since;
-        };
-        let machine = u64::from_ne_bytes(*entry.first_chunk()?);
-        (machine != 0).then(|| machine.saturating_add_signed(self.ahead))
-    }
-
-    /// Returns `[frames, IP packets, bytes]` forwarded by the flow entries and templates that use
-    /// `counter`.
-    pub fn forwarded(&self, counter: u32) -> [u64; 3] {
-        let by_cpu = self.counters.get(&counter, 0);
-        by_cpu.map_or([0; 3], |by_cpu| {
-            [0, 1, 2].map(|at| by_cpu.iter().map(|counts| counts[at]).sum())
-        })
+        self.shared.store(field!(epoch), epoch);
     }
 
     /// Returns how many frames the gate and the fence have dropped.
     pub fn dropped(&self) -> u64 {
-        self.shared
-            .field(SharedField::Dropped)
-            .load(Ordering::Relaxed)
+        self.shared.load(field!(dropped))
     }
 
     /// Returns the number of frames that the fast path claimed but could not send. The fast path
     /// pauses for 10 s after each loss.
     pub fn lost(&self) -> u64 {
-        self.shared.field(SharedField::Lost).load(Ordering::Relaxed)
+        self.shared.load(field!(lost))
     }
 
-    /// Dry-runs the fast path on a frame as if it had arrived on interface index 1
-    /// (BPF_PROG_TEST_RUN). Returns the frames that the tc and XDP programs would send, in that
-    /// order.
-    pub fn test_run(&self, frame: &[u8]) -> io::Result<[Option<Vec<u8>>; 2]> {
+    /// Runs the fast path on a frame as if it had arrived on interface index 1
+    /// (BPF_PROG_TEST_RUN), at the XDP hook or else at tc. Returns the frame that it would send.
+    pub fn test_run(&self, frame: &[u8], is_xdp: bool) -> io::Result<Option<Vec<u8>>> {
         const TC_ACT_REDIRECT: u32 = 7;
         const XDP_TX: u32 = 3;
         let mut programs = self.programs.lock();
-        let [tc, xdp] = [TC_ACT_REDIRECT, XDP_TX].map(|sends| {
-            let mut out = vec![0; frame.len() + 64];
-            let mut options = TestRunOptions::new();
-            (options.data_in, options.data_out) = (Some(frame), Some(&mut out[..]));
-            let ran = match sends {
-                XDP_TX => programs.get("atm_xdp", Xdp::load)?.test_run(options),
-                _ => programs
-                    .get("atm_rehearse", SchedClassifier::load)?
-                    .test_run(options),
-            };
-            let ran = ran.map_err(flatten_error)?;
-            out.truncate(ran.data_size_out as usize);
-            Ok::<_, io::Error>((ran.return_value == sends).then_some(out))
-        });
-        Ok([tc?, xdp?])
-    }
-
-    fn store(&self, field: SharedField, value: u64) {
-        self.shared.field(field).store(value, Ordering::Release);
+        let mut out = vec![0; frame.len() + 64];
+        let mut options = TestRunOptions::new();
+        (options.data_in, options.data_out) = (Some(frame), Some(&mut out[..]));
+        let (ran, sends) = if is_xdp {
+            let program = programs.get("atm_xdp", Xdp::load)?;
+            (program.test_run(options), XDP_TX)
+        } else {
+            let program = programs.get("atm_rehearse", SchedClassifier::load)?;
+            (program.test_run(options), TC_ACT_REDIRECT)
+        };
+        let ran = ran.map_err(flatten_error)?;
+        out.truncate(ran.data_size_out as usize);
+        Ok((ran.return_value == sends).then_some(out))
     }
 }
 
@@ -523,7 +399,7 @@ mod tests {
                 return;
             }
             TunnelObject::load().unwrap();
-            let kernel = Kernel::load(0, 0).unwrap();
+            let kernel = Kernel::load().unwrap();
             let mut programs = kernel.programs.lock();
             load_all(&mut programs, |name| {
                 !FAST_PATH.iter().any(|it| name.starts_with(it))

@@ -1,4 +1,5 @@
-// The maps of atm.bpf.c, and the layouts of their keys and values.
+// The maps of atm.bpf.c, and the layouts of their keys and values. A test compares
+// those with their twins in Rust.
 
 #define TX_MARK 0x54
 #define DONT_FRAGMENT 0x4000
@@ -17,33 +18,32 @@
 #define BACKLOG_MAX 3072
 #define SYN_WEIGHT 3
 #define BACKLOGS 4096
-// The number of slots in a Maglev table, and of bits in `atm_vetoes`. Both must match
-// dataplane/core.
+// The slots of a Maglev table, and those in one value of `atm_slots`.
 #define SLOTS 65537
-#define VETOES (1 << 22)
-// The words that a service has in `atm_slots`, and the clients that a sticky one caches there.
-#define SLOT_WORDS ((SLOTS + 3) / 4)
-#define CLIENTS (1 << 14)
+#define PAGE_SLOTS 2000
 
-// `SharedField` in shared.rs must match this layout.
 struct shared {
-	__u64 deadline, dropped, epoch, generation, lost, paused_until;
+	__u64 deadline, dropped, epoch, lost, paused_until;
 	// All roles that occur in `atm_roles`, and ROLES_VALID. It is 0 while that map changes.
 	__u64 roles;
-	// The version of the hashing maps, or 0 while they are withdrawn.
-	__u64 homes_version;
+	// The epoch to which the bindings belong.
+	__u64 bindings_epoch;
+	// Not 0 while the kernel may report packets. A change cancels the reports that are under way.
+	__u64 version;
+	// The keys of `atm_rules` and `atm_routes` that have another scope are out of date.
+	__u64 rules_scope, routes_scope;
 	// Wake user space when `atm_reports` holds this many bytes. 0 means no wake-up.
 	__u64 wake_at;
-	__u64 interfaces[256];
 	// Whether some value in `atm_fenced` has the bit FENCE_ALWAYS.
 	__u64 fence_always;
-	// One bit for each service in the hashing maps, set if a segment did not fit into
-	// `atm_reports`.
-	__u64 unreported;
 	// Advanced by user space, which has read all frames from before the previous round.
 	__u64 round;
 	// Whether the host's firewall judges first packets, and how many it has not admitted.
 	__u64 screens, refused;
+	// The index and the MAC address of each interface.
+	__u64 interfaces[256], macs[256];
+	// One bit for each service, set if a first packet did not fit into `atm_reports`.
+	__u64 has_unreported, unreported[1024];
 };
 
 // An IPv4 address occupies the first 32-bit word of its array. The other three words are zero.
@@ -51,25 +51,71 @@ struct addresses {
 	__u32 source[4], destination[4];
 };
 
-// The layouts of `key` and `flow_entry` must match dataplane/core/src/offload/fast_path.rs.
 struct key {
 	struct addresses addresses;
 	__u32 ports;
 	__u8 protocol, is_ipv6, zero[2];
 } __attribute__((aligned(8)));
 
-enum action { DIRECT, NAT, TUNNEL4, TUNNEL6 };
+// The types from here to `struct report` are documented in dataplane/maps.
+struct flow {
+	__u32 client[4];
+	__u16 client_port, vip_port, service, server;
+} __attribute__((aligned(8)));
 
-struct flow_entry {
+enum mode { PUNT, REPORT, QUIET };
+
+struct binding {
 	__u64 last_use, seal;
-	__u32 epoch, generation, counter;
-	__u16 mtu;
-	__u8 iface_in, iface_out;
-	__u16 link_in[3], link_out[6];
-	__u8 action, zero;
-	// The translated addresses and ports, or the tunnel's endpoints.
+	struct flow flow;
+	__u16 source_port;
+	__u8 mode, is_reply, iface, zero[3];
+};
+
+struct path_key {
+	__u16 service, server;
+	__u32 is_reply;
+} __attribute__((aligned(8)));
+
+struct egress {
+	__u16 link[6], mtu;
+	__u8 iface, zero;
+} __attribute__((aligned(8)));
+
+enum action { DIRECT, NAT, TUNNEL4, TUNNEL6 };
+enum right { TO_FORWARD, TO_REPORT, TO_OPEN };
+
+struct path {
+	__u64 seal;
 	struct addresses addresses;
-	__u32 ports;
+	struct egress egress;
+	__u16 counter, port;
+	__u8 action, right, has_source, has_replies;
+};
+
+struct clients {
+	__u32 prefix_len, scope, vip[4];
+	__u16 port;
+	__u8 protocol, is_ipv6;
+	__u32 address[4];
+};
+
+enum choice { BY_ADDRESS_AND_PORT, BY_ADDRESS, BY_CLIENT };
+
+struct rule {
+	__u16 service, target;
+	__u8 choice, iface, zero[2];
+} __attribute__((aligned(8)));
+
+struct page_key {
+	__u16 table, page;
+} __attribute__((aligned(4)));
+
+struct report {
+	struct flow flow;
+	struct tcphdr tcp;
+	__u16 len;
+	__u8 is_reply, is_new;
 };
 
 union transport {
@@ -92,31 +138,17 @@ struct headers {
 	};
 } __attribute__((aligned(8)));
 
-// A value of `atm_services`. The layout must match `encode_service` in dataplane/core.
-enum rule { BY_ADDRESS_AND_PORT, BY_ADDRESS, BY_CLIENT };
-struct service {
-	__u8 table, rule, host_bits, zero;
-} __attribute__((aligned(4)));
-
-// A key of `atm_sources`.
-struct network {
-	__u32 prefix_len, is_ipv6, address[4];
-};
-
-// A segment that was sent to its hashed server. The layout must match `Report` in dataplane/core.
-struct report {
-	__u32 client[4];
-	struct tcphdr tcp;
-	// The segment's length including its header, and the index of its template in
-	// `atm_templates`.
-	__u16 len, template;
-};
-
 // Per-CPU scratch space for the current packet.
 struct work {
-	struct key key;
-	struct flow_entry entry;
+	// The packet's five-tuple, the one after NAT or the tunnel's ends, and that of the replies.
+	struct key key, to, reply_key;
+	struct binding binding, reply;
+	struct path_key path_key;
+	struct path path;
+	struct rule rule;
+	struct report report;
 	struct headers in, out;
+	__u64 version, barrier, mac;
 	// The length of the frame that the socket filter claimed for the fast path, or 0 once the tc
 	// program has sent it.
 	__u32 taken;
@@ -124,7 +156,7 @@ struct work {
 	// `is_admitted`.
 	__u32 screened, is_admitted;
 	// Set if the kernel takes the frame's destination MAC address for this interface's.
-	__u32 is_to_host;
+	__u32 is_to_host, is_xdp;
 	__u32 interface_in, interface_out, ip_len;
 	// Lookup keys for `atm_roles` and `atm_bypassed`. IPv4 addresses are stored in IPv4-mapped
 	// form.
@@ -133,38 +165,39 @@ struct work {
 	__u32 packet_len;
 	// The number of IP packets in the frame after segmentation, and their total length.
 	__u32 packets, bytes;
-	// Set for a SYN, FIN or RST, which no flow entry covers.
-	__u32 changes_state, is_syn;
-	// The keys of the hashing maps.
+	// Set for a SYN, FIN or RST; for any SYN; and for a SYN that is no SYN-ACK.
+	__u32 changes_state, has_syn, is_syn;
+	// Set if the packet has a binding, and if it may be the first one of a connection.
+	__u32 is_bound, may_open;
+	// The first option of a SYN, as it came and as it leaves. They differ if its MSS is too large.
+	__u32 option, new_option;
 	__u32 index;
-	struct service homes;
-	struct network client;
-	struct key service;
-	__u64 now, homes_version, barrier;
+	struct page_key page_key;
+	struct clients clients;
 };
 
-// The bits of a value in `atm_roles`. They must match those in bypass.rs.
+// The bits of a value in `atm_roles`. bypass.rs has their twins.
 enum role { BALANCED = 1, FLOATING = 2, BEHIND_NAT = 4, ROLES_VALID = 8 };
 
-// A value of `atm_counters`. The order must match `Kernel::forwarded`.
+// A value of `atm_counters`.
 struct forwarded {
 	__u64 frames, packets, bytes;
 };
 
 // The numbers of frames that have bypassed user space on one interface.
 struct bypassed {
-	__u64 host, other_vlan, shed;
+	__u64 host, other_vlan, shed, received, sent;
 };
 
-// A value of `atm_floating`. The order must match `Kernel::floating_traffic`.
+// A value of `atm_floating`.
 struct floating {
 	struct volume {
 		__u64 packets, bytes;
-	} in, out;
+	} received, sent;
 	__u64 syns;
 };
 
-// A sampled TCP handshake with a floating address. The layout must match `Kernel::take_handshakes`.
+// A sampled TCP handshake with a floating address.
 #define HANDSHAKES 32
 enum { UNUSED, REQUESTED, ACKNOWLEDGED, SERVED };
 struct handshake {
@@ -194,9 +227,6 @@ SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct 
 // of Linux 6.1 rejects a partial write to a stack slot that holds a constant.
 SEC("maps") struct map atm_source = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct source), 1, 0 };
 SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct forwarded), 1, 0 };
-// One offset per counter. The flow entries that share a counter use the global generation plus this
-// offset.
-SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
 // The addresses whose packets user space acts on. Valid only while `roles` is set.
 SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
 // The traffic of each address whose only role is FLOATING.
@@ -212,19 +242,13 @@ SEC("maps") struct map atm_backlogs = {
 // matching packets from the fence. The FENCE_ALWAYS bit marks addresses that other ATMs own.
 #define FENCE_ALWAYS 0x80000000u
 SEC("maps") struct map atm_fenced = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct source), 4, 1 << 18, BPF_F_NO_PREALLOC };
-// The hashing maps. The loader sets their sizes. `atm_services` maps a flow key with a zeroed
-// source to the service and its table in `atm_slots`. Each word there holds four slots, and each
-// slot holds a 1-based index into `atm_templates`.
-SEC("maps") struct map atm_services = { BPF_MAP_TYPE_HASH, sizeof(struct key), 4, 1, BPF_F_NO_PREALLOC };
-SEC("maps") struct map atm_slots = { BPF_MAP_TYPE_ARRAY, 4, 8, 1, BPF_F_MMAPABLE };
-SEC("maps") struct map atm_templates = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct flow_entry), 1, BPF_F_MMAPABLE };
-// A bitmap of the client hashes whose segments must go to user space.
-SEC("maps") struct map atm_vetoes = { BPF_MAP_TYPE_ARRAY, 4, 8, 1, BPF_F_MMAPABLE };
-// Maps a source network to an interface. The network's hosts count as ordinary clients only on that
-// interface. The value 256 matches no interface.
-SEC("maps") struct map atm_sources = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct network), 4, 1, BPF_F_NO_PREALLOC };
+// The maps of the fast path. The loader sets their sizes.
+SEC("maps") struct map atm_paths = { BPF_MAP_TYPE_HASH, sizeof(struct path_key), sizeof(struct path), 1, BPF_F_NO_PREALLOC };
+SEC("maps") struct map atm_rules = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct clients), sizeof(struct rule), 1, BPF_F_NO_PREALLOC };
+SEC("maps") struct map atm_routes = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct clients), sizeof(struct egress), 1, BPF_F_NO_PREALLOC };
+SEC("maps") struct map atm_slots = { BPF_MAP_TYPE_HASH, sizeof(struct page_key), 2 * PAGE_SLOTS, 1, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_reports = { BPF_MAP_TYPE_RINGBUF, 0, 0, 4096, 0 };
-// The map of flow entries is the only element of this array, so that `Kernel::resize` can replace
+// The map of bindings is the only element of this array, so that `Kernel::resize` can replace
 // it. The loader reads the definition of an inner map only from BTF.
 #define NUMBER(name, value) int (*name)[value]
 struct {
@@ -235,8 +259,8 @@ struct {
 	struct {
 		NUMBER(type, BPF_MAP_TYPE_HASH);
 		NUMBER(key_size, sizeof(struct key));
-		NUMBER(value_size, sizeof(struct flow_entry));
+		NUMBER(value_size, sizeof(struct binding));
 		NUMBER(max_entries, 1);
 		NUMBER(map_flags, BPF_F_NO_PREALLOC);
 	} *values[];
-} atm_entries SEC(".maps");
+} atm_bindings SEC(".maps");

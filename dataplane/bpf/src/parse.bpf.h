@@ -3,6 +3,8 @@
 // Keeps `atm_filter` within 20 KiB, which older kernels allow a socket (`net.core.optmem_max`).
 #define CALLED static __attribute__((noinline))
 
+HELPER(long, map_update_elem, void *, const void *, const void *, __u64);
+HELPER(long, map_delete_elem, void *, const void *);
 HELPER(__u64, ktime_get_boot_ns, void);
 HELPER(__u32, get_prandom_u32, void);
 HELPER(long, redirect, __u32, __u64);
@@ -35,14 +37,15 @@ INLINE __u16 checksum(const struct iphdr *ip)
 INLINE __u32 parse_transport(struct work *work, const union transport *header, __u32 len)
 {
 	work->key.ports = header->ports;
-	work->changes_state = work->is_syn = false;
+	work->changes_state = work->has_syn = work->is_syn = false;
 	if (work->key.protocol == IPPROTO_UDP)
 		return len >= 8 && swap16(header->udp.len) == len ? 8 : 0;
 	const struct tcphdr *tcp = &header->tcp;
-	if (work->key.protocol != IPPROTO_TCP || (tcp->syn && (tcp->ack || tcp->fin || tcp->rst)))
+	if (work->key.protocol != IPPROTO_TCP || (tcp->syn && (tcp->fin || tcp->rst)))
 		return 0;
 	work->changes_state = tcp->syn | tcp->fin | tcp->rst;
-	work->is_syn = tcp->syn;
+	work->has_syn = tcp->syn;
+	work->is_syn = tcp->syn && !tcp->ack;
 	return tcp->doff >= 5 && tcp->doff * 4u <= len ? tcp->doff * 4 : 0;
 }
 
@@ -74,6 +77,33 @@ INLINE __u32 parse(struct work *work)
 	key->is_ipv6 = true;
 	transport = parse_transport(work, &work->in.v6.transport, work->ip_len - 40);
 	return transport ? 40 + transport : 0;
+}
+
+// Returns whether the fast path can handle this frame of `len` bytes. `segment` is the GSO segment
+// size, or 0 if this is not a GSO frame.
+INLINE bool parse_frame(struct work *work, void *frame, bool is_xdp, __u32 len, __u32 segment)
+{
+	// Load as many bytes of the IP and transport headers as the frame's length allows.
+	__u32 loaded = len >= 74 ? 74 : len >= 62 ? 62 : len >= 54 ? 54 : 42;
+	if ((is_xdp ? xdp_load_bytes : skb_load_bytes)(frame, 0, work->in.link, loaded))
+		return false;
+	__u32 headers = parse(work), end = ETH_HLEN + work->ip_len;
+	// Bytes after the IP packet are allowed only as padding up to the minimum Ethernet frame size.
+	if (!headers || end > len || (end < len && len > ETH_ZLEN))
+		return false;
+	// Leave UDP GSO frames to user space, because the server would decapsulate one as a single large
+	// datagram.
+	if (segment && (work->key.protocol != IPPROTO_TCP || segment < SEGMENT_MIN))
+		return false;
+	work->packet_len = segment ? headers + segment : work->ip_len;
+	// Count the headers once for each segment of a GSO frame, as `Volume::of_frame` does.
+	__u32 further = segment && work->ip_len > headers ? (work->ip_len - headers - 1) / segment : 0;
+	work->packets = 1 + further;
+	work->bytes = work->ip_len + further * headers;
+	const __u32 options = (work->key.is_ipv6 ? 40 : 20) + sizeof(struct tcphdr);
+	work->option = 0;
+	return !work->has_syn || headers == options ||
+	       !(is_xdp ? xdp_load_bytes : skb_load_bytes)(frame, ETH_HLEN + options, &work->option, 4);
 }
 
 INLINE bool is_same_address(const __u16 *one, const __u16 *other)

@@ -4,16 +4,16 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::RangeInclusive;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
-use std::sync::atomic::Ordering;
 
 use aya::Ebpf;
 use aya::maps::{HashMap, MapData, SockMap};
 use aya::programs::SocketFilter;
+use dataplane_maps::Key;
 use socket2::SockRef;
 
 use crate::bypass::address_key;
-use crate::shared::SharedField;
-use crate::{FlowKeyBytes, Kernel, flatten_error, take_map};
+use crate::shared::field;
+use crate::{Kernel, KeyBytes, flatten_error, take_map};
 
 /// The mark of the copy of a first packet that the firewall sees.
 pub const SCREEN_MARK: u32 = 0x5c;
@@ -21,7 +21,7 @@ pub const SCREEN_MARK: u32 = 0x5c;
 pub const SCREEN_PRIORITIES: RangeInclusive<u32> = 0x4100_0000..=0x41ff_ffff;
 
 pub(crate) struct Screen {
-    admitted: HashMap<MapData, FlowKeyBytes, [u64; 2]>,
+    admitted: HashMap<MapData, KeyBytes, [u64; 2]>,
     sink_map: SockMap<MapData>,
     /// The sockets that take admitted packets, in the order of `sink_map`.
     sinks: [Option<OwnedFd>; 4],
@@ -75,7 +75,7 @@ impl Kernel {
                 .map_err(flatten_error)?;
             *sink = Some(socket);
         }
-        self.store(SharedField::Screens, 1);
+        self.shared.store(field!(screens), 1);
         screen
             .lack
             .as_deref()
@@ -83,25 +83,24 @@ impl Kernel {
     }
 
     pub fn stop_screening(&self) {
-        self.store(SharedField::Screens, 0);
+        self.shared.store(field!(screens), 0);
         self.screen.lock().sinks = Default::default();
     }
 
     /// Returns how many first packets the firewall has not admitted.
     pub fn refused(&self) -> u64 {
-        self.shared
-            .field(SharedField::Refused)
-            .load(Ordering::Relaxed)
+        self.shared.load(field!(refused))
     }
 
     /// Returns whether the firewall has admitted a rehearsed packet, and forgets that.
     pub fn take_admission(&self, protocol: u8, from: SocketAddr, to: SocketAddr) -> bool {
-        let mut key = [0; 40];
-        key[..16].copy_from_slice(&address_key(from.ip()));
-        key[16..32].copy_from_slice(&address_key(to.ip()));
-        key[32..34].copy_from_slice(&from.port().to_be_bytes());
-        key[34..36].copy_from_slice(&to.port().to_be_bytes());
-        (key[36], key[37]) = (protocol, to.is_ipv6().into());
+        let key: KeyBytes = zerocopy::transmute!(Key {
+            addresses: [from, to].map(|end| address_key(end.ip())),
+            ports: [from, to].map(|end| end.port().into()),
+            protocol,
+            is_ipv6: to.is_ipv6().into(),
+            zero: [0; 2],
+        });
         self.screen.lock().admitted.remove(&key).is_ok()
     }
 

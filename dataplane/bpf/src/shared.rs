@@ -8,24 +8,37 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-/// A field of `struct shared`.
-#[derive(Clone, Copy)]
-pub(crate) enum SharedField {
-    Deadline,
-    Dropped,
-    Epoch,
-    Generation,
-    Lost,
-    Roles,
-    HashingVersion,
-    WakeAt,
-    Interface(u8),
-    FenceAlways,
-    Unreported,
-    Round,
-    Screens,
-    Refused,
+/// The twin of `struct shared`, which documents the fields. Only their offsets are used.
+#[repr(C)]
+pub(crate) struct Shared {
+    pub(crate) deadline: u64,
+    pub(crate) dropped: u64,
+    pub(crate) epoch: u64,
+    pub(crate) lost: u64,
+    pub(crate) paused_until: u64,
+    pub(crate) roles: u64,
+    pub(crate) bindings_epoch: u64,
+    pub(crate) version: u64,
+    pub(crate) rules_scope: u64,
+    pub(crate) routes_scope: u64,
+    pub(crate) wake_at: u64,
+    pub(crate) fence_always: u64,
+    pub(crate) round: u64,
+    pub(crate) screens: u64,
+    pub(crate) refused: u64,
+    pub(crate) interfaces: [u64; 256],
+    pub(crate) macs: [u64; 256],
+    pub(crate) has_unreported: u64,
+    pub(crate) unreported: [u64; 1024],
 }
+
+/// Expands to the index of the word at which a field of [`Shared`] begins.
+macro_rules! field {
+    ($name:ident) => {
+        std::mem::offset_of!($crate::shared::Shared, $name) / 8
+    };
+}
+pub(crate) use field;
 
 /// This process's mapping of `struct shared`.
 #[derive(Debug)]
@@ -33,27 +46,19 @@ pub(crate) struct SharedPage(Mapping);
 
 impl SharedPage {
     pub(crate) fn new(map: impl AsFd) -> io::Result<Self> {
-        // A memory-mappable array map occupies whole pages.
-        Mapping::new(map, 0, 4096, true).map(Self)
+        Mapping::new(map, 0, size_of::<Shared>(), true).map(Self)
     }
 
-    pub(crate) fn field(&self, field: SharedField) -> &AtomicU64 {
-        self.0.word(match field {
-            SharedField::Deadline => 0,
-            SharedField::Dropped => 1,
-            SharedField::Epoch => 2,
-            SharedField::Generation => 3,
-            SharedField::Lost => 4,
-            SharedField::Roles => 6,
-            SharedField::HashingVersion => 7,
-            SharedField::WakeAt => 8,
-            SharedField::Interface(iface) => 9 + usize::from(iface),
-            SharedField::FenceAlways => 9 + 256,
-            SharedField::Unreported => 10 + 256,
-            SharedField::Round => 11 + 256,
-            SharedField::Screens => 12 + 256,
-            SharedField::Refused => 13 + 256,
-        })
+    pub(crate) fn word(&self, index: usize) -> &AtomicU64 {
+        self.0.word(index)
+    }
+
+    pub(crate) fn load(&self, index: usize) -> u64 {
+        self.word(index).load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn store(&self, index: usize, value: u64) {
+        self.word(index).store(value, Ordering::Release);
     }
 }
 

@@ -5,6 +5,8 @@
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
+use crate::raw_map::bpf;
+
 // The commands, attach types and flags of linux/bpf.h.
 const PROG_ATTACH: libc::c_int = 8;
 const PROG_DETACH: libc::c_int = 9;
@@ -112,21 +114,4 @@ fn query(link: u32, egress: bool) -> io::Result<(Vec<u32>, u64)> {
 
 const fn hook(egress: bool) -> u32 {
     if egress { TCX_EGRESS } else { TCX_INGRESS }
-}
-
-/// # Safety
-/// `T` must be the member of `union bpf_attr` for `command`, and its pointers must be valid.
-unsafe fn bpf<T>(command: libc::c_int, request: &mut T) -> io::Result<()> {
-    // SAFETY: the pointer and the size describe `request`. The caller vouches for its content.
-    match unsafe {
-        libc::syscall(
-            libc::SYS_bpf,
-            command,
-            std::ptr::from_mut(request),
-            size_of::<T>(),
-        )
-    } {
-        0.. => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
 }

@@ -99,7 +99,7 @@ impl Flow {
 }
 
 /// The five-tuple of the packets that a connection's server sends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReverseKey {
     pub(crate) protocol: Protocol,
     pub(crate) server: IpAddr,

@@ -27,7 +27,8 @@ use crate::link::L2Hop;
 use crate::neighbour::UNRESOLVED;
 use crate::table::services::ServiceTable;
 use crate::{
-    Counters, DatagramKey, DropReason, Event, FlowKey, IfaceId, Interface, MacAddr, Sink, TsoParams,
+    Counters, DatagramKey, DropReason, Event, FiveTuple, IfaceId, Interface, MacAddr, Sink,
+    TsoParams,
 };
 
 /// The effect of setting the lease.
@@ -162,7 +163,7 @@ impl<S: Sink> TxPermit<'_, S> {
         self.out.transmit_tso(iface, head, body, tso)
     }
 
-    pub(crate) fn last_use(&self, key: &FlowKey) -> Option<Instant> {
+    pub(crate) fn last_use(&self, key: &FiveTuple) -> Option<Instant> {
         self.out.last_use(key)
     }
 
@@ -341,7 +342,7 @@ impl<S: Sink> Sink for Resolving<'_, S> {
         self.out.deliver(head, body);
     }
 
-    fn last_use(&self, key: &FlowKey) -> Option<Instant> {
+    fn last_use(&self, key: &FiveTuple) -> Option<Instant> {
         self.out.last_use(key)
     }
 

@@ -62,8 +62,6 @@ pub use neighbour::atms::{Claimant, OtherAtms, Owners};
 pub use neighbour::loss::Loss;
 pub use neighbour::probe::Silence;
 pub use offload::ClusterAddresses;
-pub use offload::fast_path::{FastPath, FlowEntry, FlowKey};
-pub use offload::hashing_maps::{CachedClient, HashingMaps, Report};
 pub use outliers::Outlier;
 pub use scheduler::hashing_table::HashingTable;
 pub use sink::Sink;

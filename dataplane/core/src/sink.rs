@@ -6,7 +6,7 @@ use model::connections::phase::Update;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 
-use crate::{DatagramKey, FlowKey, IfaceId, TsoParams};
+use crate::{DatagramKey, FiveTuple, IfaceId, TsoParams};
 
 /// Receives the forwarder's frames and sync records. The engine implements it with the packet port
 /// and the replicator.
@@ -34,8 +34,8 @@ pub trait Sink {
     /// forwarding too, so it needs the lease.
     fn deliver(&mut self, head: &[u8], body: &[u8]);
 
-    /// Returns when the kernel last forwarded a packet with this flow entry.
-    fn last_use(&self, _key: &FlowKey) -> Option<Instant> {
+    /// Returns when the kernel last forwarded a packet with this five-tuple, and made no report.
+    fn last_use(&self, _key: &FiveTuple) -> Option<Instant> {
         None
     }
 

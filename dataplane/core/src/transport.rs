@@ -60,6 +60,19 @@ impl Segment {
         }
     }
 
+    pub(crate) const fn from_udp(source_port: u16, destination_port: u16) -> Self {
+        Self {
+            protocol: Protocol::Udp,
+            source_port,
+            destination_port,
+            kind: SegmentKind::Ack,
+            sequence: 0,
+            acknowledgement: 0,
+            opens: true,
+            accepts: false,
+        }
+    }
+
     /// Parses the transport header. The packet must not be a later fragment.
     // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
@@ -72,16 +85,7 @@ impl Segment {
             Protocol::Udp => {
                 let whole = !packet.is_fragment();
                 let udp = Udp::parse(packet.payload(), whole).map_err(DropReason::Malformed)?;
-                Ok(Self {
-                    protocol: Protocol::Udp,
-                    source_port: udp.source_port,
-                    destination_port: udp.destination_port,
-                    kind: SegmentKind::Ack,
-                    sequence: 0,
-                    acknowledgement: 0,
-                    opens: true,
-                    accepts: false,
-                })
+                Ok(Self::from_udp(udp.source_port, udp.destination_port))
             }
         }
     }

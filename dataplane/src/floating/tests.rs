@@ -77,7 +77,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 fn start() -> (FloatingKeeper, Arc<Kernel>) {
-    let kernel = Arc::new(Kernel::load(0, 0).unwrap());
+    let kernel = Arc::new(Kernel::load().unwrap());
     let keeper = FloatingKeeper::with_kernel(&["e0".to_owned()], Some(Arc::clone(&kernel)));
     (keeper, kernel)
 }
@@ -313,7 +313,7 @@ fn the_fence_goes_ahead_of_a_program_that_ends_the_chain() {
         if dataplane_bpf::uses_tc_filters() {
             return;
         }
-        let ((mut keeper, kernel), other) = (start(), Kernel::load(0, 0).unwrap());
+        let ((mut keeper, kernel), other) = (start(), Kernel::load().unwrap());
         put(&mut keeper, &held(""));
         other.attach_gate(Some(0), "e0").unwrap();
         put(&mut keeper, &held(""));

@@ -227,7 +227,7 @@ mod tests {
             return;
         }
         in_a_namespace(|| {
-            let gate = Kernel::load(0, 0).unwrap();
+            let gate = Kernel::load().unwrap();
             let mut delivery = LocalDelivery::open(1518, Some(&gate)).unwrap();
             let role = Role::new(AddressFamily::INET);
             gate.set_deadline(boottime().as_nanos() + 60_000_000_000);

@@ -170,17 +170,15 @@ impl RouteTable {
         routers.chain(spares).chain(others).collect()
     }
 
-    /// Returns the networks that are reached without a router, each with its interface.
-    pub fn on_link(&self) -> Vec<(Prefix, IfaceId)> {
-        let mut networks = Vec::new();
-        for (Reverse(length), routes) in &self.by_length {
-            for (address, (_, action)) in routes {
-                if let RouteAction::OnLink(iface) = action {
-                    networks.push((Prefix::new(*address, *length), *iface));
-                }
-            }
-        }
-        networks
+    /// Returns the destinations of all routes and rules.
+    pub fn prefixes(&self) -> BTreeSet<Prefix> {
+        let own = self.by_length.iter().flat_map(|(Reverse(length), routes)| {
+            routes.keys().map(|address| Prefix::new(*address, *length))
+        });
+        let others = self.other_tables().flat_map(Self::prefixes);
+        own.chain(others)
+            .chain(self.rules.iter().map(|it| it.to))
+            .collect()
     }
 
     /// Returns the next hop towards an address, or `None` if it is unreachable. Rules for

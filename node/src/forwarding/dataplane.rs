@@ -72,7 +72,7 @@ struct TableInputs {
     /// A partial copy of the last table: its servers, and the services that are waiting for
     /// firewall rules. `None` if nothing is waiting.
     awaiting: Option<ForwardingTable>,
-    /// The next-hop lookup for `view`. Flow entries survive a table change if this is unchanged.
+    /// The next-hop lookup for `view`. The kernel's routes survive a table change if this is unchanged.
     next_hop: NextHop,
     /// The configuration version and table sizes that were last logged.
     logged: (u64, Option<Sizes>),
@@ -351,7 +351,7 @@ impl Dataplane {
             let routes = Arc::clone(&view.routes);
             let next_hop = NextHop::by_source(move |from, to| routes.next_hop_from(from, to));
             let next_hop = next_hop.with_spares(view.routes.spare_routers());
-            inputs.next_hop = next_hop.with_on_link(view.routes.on_link());
+            inputs.next_hop = next_hop.with_prefixes(view.routes.prefixes());
         }
         *self.view.lock() = Some(Arc::new(view.clone()));
         (inputs.view, inputs.is_view_new) = (Some(view), true);

@@ -11,6 +11,7 @@ use dataplane::OffloadMode::{self, Auto, Xdp};
 use dataplane::PortKind::{self, Pnet, Ring};
 use dataplane::{Count, boottime};
 use dataplane_core::{Event, Verdict};
+use dataplane_maps::{Binding, Key, Maps as _};
 use model::ids::Epoch;
 
 use super::traffic::{ATM_MAC, Stream, capture, decapsulate, forwarded, serve_uploads, upload};
@@ -41,7 +42,7 @@ fn an_upload_arrives_with_right_checksums_and_sizes() {
 }
 
 #[test]
-fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
+fn each_packet_is_forwarded_once_while_bindings_come_and_go() {
     for mode in MODES {
         let Some((lab, router)) = start(mode, Direct, 1500) else {
             return;
@@ -89,19 +90,27 @@ fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
 }
 
 #[test]
-fn the_map_follows_the_limit_and_a_lost_entry_counts_as_just_used() {
+fn the_map_of_bindings_follows_the_limit() {
     if dataplane_bpf::testing::lacks_bpf() {
         return;
     }
-    let kernel = dataplane_bpf::Kernel::load(0, 0).unwrap();
-    for (now, max) in [(1, 4), (2, 200), (3, 2)] {
-        kernel.resize(max, || now).unwrap();
-        assert_eq!(kernel.last_use(&[0; 40]), Some(now));
-        let stored = (0..=u8::MAX).filter(|key| kernel.set_entry(&[*key; 40], Some(&[0; 88])));
-        assert_eq!(stored.count(), max as usize);
+    let kernel = dataplane_bpf::Kernel::load_with_fast_path().unwrap();
+    let maps = kernel.fast_path().unwrap();
+    let keys = Vec::from_iter((0..=u8::MAX).map(|protocol| Key {
+        protocol,
+        ..Key::default()
+    }));
+    for max in [4, 200, 2] {
+        maps.resize(max).unwrap();
+        assert!(maps.take_replaced() && !maps.take_replaced());
+        let failed = maps.write_bindings(&keys, &[Binding::default(); 256]);
+        assert_eq!(failed, Vec::from_iter(max as usize..256));
     }
-    assert!(kernel.resize(u32::MAX, || 4).is_err());
-    assert_eq!(kernel.entries_max(), 2);
+    assert!(maps.resize(u32::MAX).is_err());
+    assert_eq!(maps.bindings_max(), 2);
+    // The first key is missing, which ends a batch.
+    maps.remove_bindings(&[keys[9], keys[0]]);
+    assert_eq!(maps.reset(), 1);
 }
 
 #[test]

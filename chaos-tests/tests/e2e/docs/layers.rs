@@ -24,8 +24,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("failover", &["conf", "model"]),
     ("proto", &[]),
     ("dataplane-wire", &[]),
-    ("dataplane-core", &["conf", "model", "dataplane-wire"]),
-    ("dataplane-bpf", &[]),
+    ("dataplane-maps", &[]),
+    (
+        "dataplane-core",
+        &["conf", "model", "dataplane-maps", "dataplane-wire"],
+    ),
+    ("dataplane-bpf", &["dataplane-maps"]),
     (
         "dataplane-replay",
         &["dataplane-core", "dataplane-wire", "conf", "model"],
@@ -193,7 +197,42 @@ fn modules_of_node_and_model_have_no_import_cycle() {
     assert_no_import_cycle(&root.join("proto/model/src"));
 }
 
-fn assert_no_import_cycle(source: &Path) {
+/// The modules of `dataplane-core`, from the bottom up.
+const CORE: &str = "hashing limiter verdict flow link frame fragments transport scheduler outliers \
+    activity sink counters neighbour table gate conntrack rewrite nat routing icmp announce \
+    tracker affinity offload pipeline forwarder testing wire_tests lib";
+
+#[test]
+fn modules_of_the_core_import_only_downwards() {
+    let source = metadata().workspace_root.join("dataplane/core/src");
+    let rank = |name: &str| CORE.split_whitespace().position(|it| it == name);
+    let exports = fs::read_to_string(source.join("lib.rs")).unwrap();
+    let mut upwards = BTreeSet::new();
+    for (module, uses) in imports(source.as_std_path()) {
+        let own = rank(&module).unwrap_or_else(|| panic!("{module} has no place in the layers"));
+        // A type from the crate's root counts for the module that exports it there.
+        let exporters = uses.iter().filter_map(|name| {
+            let mut lines = exports.split("pub use ").skip(1);
+            let line = lines.find(|line| words(line).any(|word| word == name))?;
+            words(line).next().filter(|_| rank(name).is_none())
+        });
+        let all = exporters.chain(uses.iter().map(String::as_str));
+        upwards.extend(
+            all.filter(|it| rank(it) > Some(own))
+                .map(|it| format!("{module} {it}")),
+        );
+    }
+    // Only the gate may send, and the neighbour tables send requests.
+    assert_eq!(Vec::from_iter(upwards), ["neighbour gate"]);
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
+    words.filter(|it| !it.is_empty())
+}
+
+/// Returns the names that each module takes from the root of its crate.
+fn imports(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut todo = vec![source.to_owned()];
     while let Some(path) = todo.pop() {
@@ -214,14 +253,22 @@ fn assert_no_import_cycle(source: &Path) {
         let code = product.lines().filter(|it| !it.trim().starts_with("//"));
         // `model` exports `state::command` at its root.
         let code = String::from_iter(code).replace("crate::command", "crate::state");
-        let used = code.split("crate::").skip(1).map(|rest| {
-            let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
-            rest[..end.unwrap_or(rest.len())].to_owned()
+        let used = code.split("crate::").skip(1).flat_map(|rest| {
+            let list = rest.strip_prefix('{').and_then(|it| it.split_once('}'));
+            let names = list.map_or_else(|| vec![rest], |(list, _)| list.split(',').collect());
+            names
+                .into_iter()
+                .filter_map(|it| Some(words(it).next()?.to_owned()))
         });
         let uses = imports.entry(module.clone()).or_default();
         uses.extend(used.filter(|used| *used != module));
     }
     assert!(imports.len() > 10, "{imports:?}");
+    imports
+}
+
+fn assert_no_import_cycle(source: &Path) {
+    let mut imports = imports(source);
     // Repeatedly remove a module that imports none of the remaining ones.
     let lowest = |left: &BTreeMap<String, BTreeSet<String>>| {
         let mut all = left.iter();

@@ -86,7 +86,7 @@ pub(super) fn while_busy(cluster: &TestCluster, port: u16, work: impl FnOnce()) 
     });
 }
 
-/// Waits until the engine of the active ATM sees few frames of the new connections (ADR-0034).
+/// Waits until the engine of the active ATM sees few frames of the new connections (ADR-0065).
 pub(super) fn wait_for_kernel(cluster: &TestCluster) {
     let (active, _) = cluster.active();
     let counts = || {
@@ -135,6 +135,56 @@ fn connections_that_the_kernel_has_opened_survive_a_switchover_and_two_crashes()
             assert_unbroken(client);
         }
     });
+}
+
+/// Nearly 200 threads open connections. Each new limit replaces the kernel's map, and the smallest
+/// one leaves it too little room.
+fn no_connection_is_lost_in_the_kernel(networks: usize, method: &str) {
+    if !ready() || dataplane_bpf::testing::lacks_fast_path() {
+        return;
+    }
+    let spec = Spec::on_networks(networks, 3, 3).only_lines();
+    let spec = spec.replace(" tunnel", method).scheduler(Scheduler::Maglev);
+    let cluster = spec.edit(|it| it.atm_pool.num_connections = 5000).start();
+    let churn = cluster.fallible().churn(600, 10).unwrap();
+    let open_more = || {
+        let enough = churn.snapshot().talks_ok + 1000;
+        wait("1,000 connections", || churn.snapshot().talks_ok >= enough);
+    };
+    let (mut idle, mut was_full) = (Vec::new(), false);
+    for (server, (from, to)) in (1..).zip([(5000, 40), (40, 700), (700, 20_000)]) {
+        idle.push(cluster.open_idle(40));
+        let [from, to] = [from, to].map(|limit| format!("NumConnections {limit}"));
+        let change = |text: &str| text.replace(&from, &to);
+        let edited = cluster.fallible().edit(&cluster.active().0, change);
+        assert_eq!(edited.unwrap().code, Some(0));
+        open_more();
+        was_full |= cluster.counter_total("offload-full") > 0;
+        let absence = Absence::Drained;
+        let fault = Fault::Operation(OperationFault::ServerOut { server, absence });
+        let drain = cluster.begin(fault, Target::AllAtms);
+        open_more();
+        let injected = cluster.fail_over(Fault::KILL);
+        drain.end();
+        open_more();
+        cluster.heal(&injected);
+    }
+    wait_for_kernel(&cluster);
+    let report = churn.finish();
+    assert!(was_full);
+    assert_eq!(
+        (report.talks_broken, report.talks_unanswered),
+        (0, 0),
+        "{report:?}"
+    );
+    for client in idle {
+        assert_unbroken(client);
+    }
+}
+
+slow_tests! {
+    no_connection_is_lost_in_the_kernel_by_direct: no_connection_is_lost_in_the_kernel(1, " direct");
+    no_connection_is_lost_in_the_kernel_by_nat: no_connection_is_lost_in_the_kernel(2, " nat");
 }
 
 #[test]

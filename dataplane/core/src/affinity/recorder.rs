@@ -144,6 +144,11 @@ impl Recorder {
             self.due = Some(now + RETRY_INTERVAL);
             return;
         }
+        // That scan ends the kernel's bindings in remapped slots, which must precede confirming.
+        if cx.routing.table.has_ecmp && cx.flows.connections.is_scanning() {
+            self.due = Some(now);
+            return;
+        }
         let mut pass = self.pass.take().unwrap_or_else(|| {
             self.is_refused = false;
             Pass {

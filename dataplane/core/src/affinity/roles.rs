@@ -130,7 +130,7 @@ impl Affinity {
 }
 
 /// Returns whether `new` continues the role `old` without interruption.
-pub(crate) fn is_same_ownership(old: AddressRole, new: AddressRole) -> bool {
+fn is_same_ownership(old: AddressRole, new: AddressRole) -> bool {
     match (old, new) {
         // The active ATM keeps its addresses when node leases begin or end.
         (AddressRole::Owner { since: old }, AddressRole::Owner { since: new }) => {

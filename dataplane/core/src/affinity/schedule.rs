@@ -11,7 +11,7 @@ use crate::flow::Flow;
 use crate::table::services::{CompiledService, ServiceTable};
 use crate::tracker::context::Context;
 use crate::transport::{Segment, SegmentKind};
-use crate::{DropReason, FlowKey, nat};
+use crate::{DropReason, FiveTuple, nat};
 
 /// Returns a sticky client's server if it is healthy, and otherwise the scheduler's choice.
 pub(super) fn pick_server(
@@ -84,7 +84,7 @@ pub(super) fn challenge(
     id: u32,
     segment: &Segment,
     now: Instant,
-    last_use: impl Fn(&FlowKey) -> Option<Instant>,
+    last_use: impl Fn(&FiveTuple) -> Option<Instant>,
 ) -> Option<Decision> {
     let connections = &mut cx.flows.connections;
     if segment.resets() {

@@ -110,9 +110,7 @@ impl Connections {
         let before = entry.standing();
         entry.doubt = doubt;
         // The packet that ends the doubt must reach user space.
-        if entry.is_established() && before.doubt == Doubt::None {
-            self.fast_path.withdraw(id, entry.owner());
-        }
+        self.withdraw(id);
         self.count(id, before);
     }
 }

@@ -12,13 +12,13 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use super::doubt::Doubt;
 use super::held::SlotId;
+use super::journal::Offloading;
 use super::sequence::Trust;
 use super::sync::SyncState;
 use super::wheel::ExpiryQueue;
 use crate::DropReason;
 use crate::conntrack::packed::Packed;
 use crate::flow::{Flow, REPEAT_WINDOW};
-use crate::offload::fast_path::EntryOwner;
 use crate::transport::SegmentKind;
 
 /// How long a connection's first packets may wait for its sync record. After 1 s the client
@@ -190,6 +190,7 @@ pub(crate) struct Connection {
     pub(crate) is_local: bool,
     /// Set while the service's evidence needs to see each of the client's segments (ADR-0046).
     pub(crate) is_sampled: bool,
+    pub(super) offloading: Offloading,
     pub(super) protocol: Protocol,
     pub(super) state: FlowState,
     pub(crate) record: SyncState,
@@ -222,8 +223,8 @@ impl Connection {
         (self.flow.service(), self.binding.server)
     }
 
-    /// Returns the data from which the connection's fast-path keys are derived.
-    pub(crate) const fn owner(&self) -> EntryOwner {
+    /// Returns the connection's key and its server.
+    pub(crate) const fn owner(&self) -> (Flow, Binding) {
         (self.flow, self.binding)
     }
 
@@ -412,6 +413,7 @@ mod tests {
             reverse_key: None,
             is_local: false,
             is_sampled: false,
+            offloading: Offloading::No,
             protocol,
             state,
             record: SyncState::Local,

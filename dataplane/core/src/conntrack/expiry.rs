@@ -12,7 +12,7 @@ use super::entry::{ECMP_HOLD_MAX, FlowState, GRACE, HOLD_MAX, LINGER};
 use super::shares::{ByService, RESERVE};
 use super::wheel::{ExpiryQueue, Queue, Wheel};
 use super::{Connection, Connections, Entries, Offers};
-use crate::FlowKey;
+use crate::FiveTuple;
 use crate::flow::{OVER_MAX, idle_max};
 
 /// Half-open connections and single UDP exchanges may each fill 1/`PART` of the table. Beyond that,
@@ -314,7 +314,7 @@ impl Connections {
         &mut self,
         now: Instant,
         budget: &mut usize,
-        last_use: impl Fn(&FlowKey) -> Option<Instant>,
+        last_use: impl Fn(&FiveTuple) -> Option<Instant>,
     ) -> Option<(u32, Expiry)> {
         self.latest = now;
         if !self.timers.are_running() || self.scan.is_inheriting() {
@@ -391,12 +391,12 @@ impl Connections {
         &mut self,
         id: u32,
         now: Instant,
-        last_use: impl Fn(&FlowKey) -> Option<Instant>,
+        last_use: impl Fn(&FiveTuple) -> Option<Instant>,
     ) {
-        let entry = &mut self.entries[id];
-        if entry.is_established()
-            && let Some(used) = self.fast_path.last_use(id, entry.owner(), last_use)
+        if self[id].is_established()
+            && let Some(used) = self.last_use(id, last_use)
         {
+            let entry = &mut self.entries[id];
             entry.seen = entry.seen.max(used.min(now));
         }
     }

@@ -14,9 +14,10 @@ mod hashing;
 mod held;
 mod index;
 mod inquiry;
+mod journal;
 mod loads;
 mod owners;
-pub(crate) mod packed;
+mod packed;
 mod paged;
 mod phases;
 mod reverse;
@@ -27,7 +28,6 @@ mod sticky;
 mod sync;
 mod wheel;
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use clients::Clients;
@@ -43,6 +43,8 @@ use hashing::{Backlog, Unrecorded};
 use held::HeldPackets;
 use index::Index;
 pub(crate) use inquiry::Admission;
+use journal::Offloading;
+pub(crate) use journal::{Change, Half, Journal};
 pub use loads::Load;
 use loads::LoadTable;
 use model::connections::ecmp::RefSet;
@@ -64,9 +66,8 @@ use wheel::ExpiryQueue;
 use crate::flow::{Flow, ReverseKey};
 use crate::frame::FrameInfo;
 use crate::hashing::ConfigMap;
-use crate::offload::punts::Punts;
 use crate::transport::SegmentKind;
-use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits};
+use crate::{DropReason, FiveTuple, HashSeed, Limits};
 
 /// The limit on all entries: enough for the largest replicated table, plus the connections that
 /// this ATM has admitted but not replicated.
@@ -108,10 +109,7 @@ pub(crate) struct Connections {
     pub(crate) clients: Clients,
     by_reverse_key: ReverseIndex,
     pub(crate) sticky: Sticky,
-    pub(crate) fast_path: FastPath,
-    /// The keys that the hashing maps must leave to user space. They include every entry that does
-    /// not rely on its hashed server.
-    pub(crate) punts: Punts,
+    pub(crate) journal: Journal,
     /// The most recent timestamp that a caller has passed in.
     pub(crate) latest: Instant,
     /// The `NumConnections` limit. It applies when this ATM admits a connection, but not when it
@@ -143,8 +141,7 @@ impl Connections {
             clients: Clients::default(),
             by_reverse_key: ReverseIndex::new(seed),
             sticky: Sticky::new(),
-            fast_path: FastPath::default(),
-            punts: Punts::default(),
+            journal: Journal::default(),
             latest: Instant::BOOT,
             max: 0,
             remote: 0,
@@ -182,14 +179,11 @@ impl Connections {
         &self,
         flow: Flow,
         now: Instant,
-        last_use: impl Fn(&FlowKey) -> Option<Instant>,
+        last_use: impl Fn(&FiveTuple) -> Option<Instant>,
     ) -> Option<Progress> {
         let id = self.find(flow)?;
         let entry = &self.entries[id];
-        let used = self
-            .fast_path
-            .last_use(id, entry.owner(), last_use)
-            .unwrap_or(entry.seen);
+        let used = self.last_use(id, last_use).unwrap_or(entry.seen);
         Some(Progress {
             state: entry.standing().apparent().as_str(entry.protocol),
             idle: now.saturating_since(entry.seen.max(used)),
@@ -343,15 +337,16 @@ impl Connections {
         self.apply_update(id, Update::default(), now);
     }
 
-    /// Changes a connection's [`SyncState`], and the counts and punts that depend on it.
+    /// Changes a connection's [`SyncState`], and the counts and bindings that depend on it.
     #[inline]
     pub(crate) fn sync(&mut self, id: u32, event: SyncEvent) {
         let entry = &mut self.entries[id];
         let after = entry.record.after(event);
         if entry.record.relies_on_hashing() && !after.relies_on_hashing() {
             self.unrecorded.remove(id, entry);
-            self.punts.set(entry.flow, true);
+            self.rebind(id);
         }
+        let entry = &mut self.entries[id];
         if std::mem::replace(&mut entry.record, after) != after && after.relies_on_hashing() {
             self.unrecorded.update_long_lived(&self.entries, id);
         }
@@ -370,8 +365,8 @@ impl Connections {
         {
             return true;
         }
-        if entry.is_established() {
-            self.fast_path.withdraw(id, entry.owner());
+        for changed in [self.by_reverse_key.get(entry), peer].into_iter().flatten() {
+            self.journal.push(Change::Binding(Half::Replies(changed)));
         }
         self.by_reverse_key.remove(id, entry);
         peer.is_none_or(|peer| self.by_reverse_key.add(peer, id, &mut self.entries))
@@ -380,22 +375,13 @@ impl Connections {
     /// Records that a connection's client is on this host.
     #[cold]
     pub(crate) fn set_local(&mut self, id: u32) {
-        let entry = &mut self.entries[id];
-        if !std::mem::replace(&mut entry.is_local, true) {
-            self.fast_path.withdraw(id, entry.owner());
+        if !std::mem::replace(&mut self.entries[id].is_local, true) {
+            self.rebind(id);
         }
     }
 
     pub(crate) fn set_sampled(&mut self, id: u32, is_sampled: bool) {
         self.entries[id].is_sampled = is_sampled;
-    }
-
-    /// Withdraws the flow entries that hold the MAC address of an on-link client.
-    pub(crate) fn withdraw_client(&mut self, client: IpAddr) {
-        let ids: Vec<u32> = self.fast_path.on_link(client).collect();
-        for id in ids {
-            self.fast_path.remove(id, self.entries[id].owner());
-        }
     }
 
     /// Updates a connection for a packet from its server, which refreshes, closes or resets it.
@@ -479,19 +465,16 @@ impl Connections {
 
     /// Removes a connection. The caller must have taken its held packets.
     pub(crate) fn remove(&mut self, id: u32) {
-        let entry = &mut self.entries[id];
-        if entry.state == FlowState::Gone {
+        if self[id].is_free() {
             return;
         }
+        self.rebind(id);
+        let entry = &mut self.entries[id];
         debug_assert!(!entry.has_held(), "a held packet without an end");
         let (flow, before) = (entry.flow, entry.standing());
         (entry.state, entry.doubt) = (FlowState::Gone, Doubt::None);
         self.unrecorded.remove(id, entry);
-        if !entry.record.relies_on_hashing() {
-            self.punts.set(flow, false);
-        }
         self.by_reverse_key.remove(id, entry);
-        self.fast_path.remove(id, entry.owner());
         self.count(id, before);
         self.timers.wheel.cancel(id);
         self.phases.cancel(id);
@@ -528,6 +511,7 @@ impl Connections {
             reverse_key: None,
             is_local: false,
             is_sampled: false,
+            offloading: Offloading::No,
             protocol,
             state: FlowState::Gone,
             record,
@@ -541,9 +525,7 @@ impl Connections {
             requested_phase: Phase::Active,
         };
         self.unrecorded.add(&entry);
-        if !record.relies_on_hashing() {
-            self.punts.set(flow, true);
-        }
+        self.journal.push(Change::Binding(Half::Requests(flow)));
         let id = self.entries.insert(entry, now);
         self.latest = now;
         self.set_state(id, state, now);
@@ -560,11 +542,11 @@ impl Connections {
             entry.doubt = Doubt::None;
         }
         self.timers.schedule(id, entry);
-        if before.state == FlowState::Established && state != before.state {
-            self.fast_path.withdraw(id, entry.owner());
-        }
         if entry.record == SyncState::Hashed {
             self.unrecorded.update_long_lived(&self.entries, id);
+        }
+        if state != before.state {
+            self.withdraw(id);
         }
         if state == FlowState::Pending {
             self.backlog.waiting_since.get_or_insert(seen);
@@ -621,7 +603,7 @@ impl Connections {
         let before = std::mem::replace(&mut entry.binding, binding);
         let state = entry.standing().apparent();
         if before != binding {
-            self.fast_path.remove(id, (entry.flow, before));
+            self.rebind(id);
         }
         self.loads
             .change((service, before.server), state, FlowState::Gone);

@@ -56,7 +56,7 @@ impl Packer {
 
 /// Stores each distinct value once, with a reference count.
 #[derive(Debug)]
-pub(crate) struct Interner<T> {
+struct Interner<T> {
     /// The values and their reference counts. Id 1 is at index 0.
     values: Vec<(T, u32)>,
     numbers: ConfigMap<T, NonZeroU32>,

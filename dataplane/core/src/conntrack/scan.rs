@@ -20,7 +20,7 @@ use crate::hashing::ConfigMap;
 /// The number of entries visited in one scan step, which takes about 100 µs.
 const SLICE: u32 = 1024;
 /// The number of entries per step in a scan that removes connections. Such a scan is slower,
-/// because it must also remove the fast-path entries.
+/// because it must also remove their bindings.
 const FORGET_SLICE: u32 = 128;
 
 /// The progress of the current scan.
@@ -163,6 +163,10 @@ impl Connections {
     /// Starts a scan from the first entry, even if one is running.
     pub(crate) fn begin_scan(&mut self) {
         self.scan.left = self.entries.ids();
+    }
+
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.scan.is_running()
     }
 
     /// Starts a scan if this ATM has silent connections, unless one is running.

@@ -138,9 +138,7 @@ impl Connections {
             }
             SegmentKind::Syn if entry.trust == Trust::None || sequence != entry.sequence => {
                 (entry.sequence, entry.trust) = (sequence, Trust::Tentative);
-                if entry.state == FlowState::Established {
-                    self.fast_path.withdraw(id, entry.owner());
-                }
+                self.withdraw(id);
                 self.entries.restart_age(id, now);
             }
             SegmentKind::Fin(_) | SegmentKind::Reset

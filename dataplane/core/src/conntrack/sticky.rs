@@ -37,7 +37,7 @@ pub(crate) struct Sticky {
     /// enforces its own limit on replicated clients.
     max: usize,
     ownership_began: Instant,
-    /// The clients whose assignments were set or removed. `None` unless the kernel caches some.
+    /// The clients whose assignments were set or removed. `None` unless the kernel may have rules.
     pub(crate) changed: Option<Vec<StickyKey>>,
 }
 

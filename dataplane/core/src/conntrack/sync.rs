@@ -46,8 +46,8 @@ pub(crate) enum SyncEvent {
     RecordedAsHashed,
     /// The latest request to join the record was granted.
     Granted,
-    /// The connection stays on its hashed server permanently. Its punt bit is then set and it can
-    /// have a flow entry, so that the kernel stops reporting its segments (ADR-0034).
+    /// The connection stays on its hashed server permanently. It can then have quiet
+    /// bindings, so that the kernel stops reporting its packets (ADR-0065).
     KeptAsHashed,
     NewEpoch,
     NewRole,

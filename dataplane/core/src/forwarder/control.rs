@@ -14,11 +14,10 @@ use model::ids::{ServerId, VirtualServiceId};
 use super::Forwarder;
 use crate::affinity::ecmp::records::RETRY_SLICE;
 use crate::affinity::handover::Accounts;
-use crate::conntrack::Offers;
+use crate::conntrack::{Change, Offers};
 use crate::flow::Flow;
 use crate::fragments::DatagramKey;
 use crate::gate::{LeaseChange, Resolving};
-use crate::offload::invalidation::invalidate_changed;
 use crate::pipeline::Pipeline;
 use crate::{
     Conflict, DropReason, FlowLabels, ForeignCluster, ForwardingTable, Hop, IfaceId, Lease,
@@ -39,7 +38,6 @@ impl Forwarder {
         if table.applied_index < self.pipeline.routing.table.applied_index {
             return;
         }
-        self.forget_hashing_maps();
         let (affinity, cx) = &mut self.pipeline.split();
         let connections = &mut cx.flows.connections;
         connections.configure(table.connections_max, table.services.len());
@@ -64,7 +62,8 @@ impl Forwarder {
         cx.flows.connections.set_offers(Offers(offers.collect()));
         let has_other_vips = cx.routing.table.vips != previous.vips;
         let keys_changed = !cx.routing.table.has_reverse_keys_of(&previous);
-        invalidate_changed(cx, &previous);
+        let refuses_others = cx.routing.table.refuses_others_than(&previous);
+        self.offloader.follow_table(cx, &previous);
         let gained = affinity.follow_roles(cx, &previous, now);
         if !gained.is_empty() {
             // If the lease has expired, the announcement waits until the lease is renewed in the
@@ -72,7 +71,7 @@ impl Forwarder {
             self.announcer.add_vips(&gained, now);
         }
 
-        if keys_changed || has_other_vips {
+        if keys_changed || refuses_others {
             cx.flows.connections.begin_scan();
         }
         cx.flows.scan_some(&cx.routing.table, cx.counters);
@@ -98,13 +97,13 @@ impl Forwarder {
         let interface = &mut self.pipeline.routing.ifaces.get_mut(iface).interface;
         interface.address6 = address6;
         interface.link_local = link_local;
-        self.fast_path().invalidate_all();
+        self.pipeline.flows.connections.journal.push(Change::Routes);
     }
 
-    /// Replaces [`ForwardingTable::awaiting_firewall`]. The caller must withdraw the hashing maps
-    /// first.
+    /// Replaces [`ForwardingTable::awaiting_firewall`].
     pub fn set_awaiting_firewall(&mut self, awaiting: crate::AwaitingFirewall, now: Instant) {
         let released = self.pipeline.routing.table.set_awaiting_firewall(awaiting);
+        self.pipeline.flows.connections.journal.push(Change::Table);
         if !released.is_empty() {
             self.announcer.add_vips(&released, now);
         }
@@ -129,7 +128,7 @@ impl Forwarder {
         let interface = &mut self.pipeline.routing.ifaces.get_mut(iface).interface;
         interface.mac = mac;
         interface.mtu = mtu;
-        self.fast_path().invalidate_all();
+        self.pipeline.flows.connections.journal.push(Change::Routes);
     }
 
     /// Announces the VIPs again after a link change, because switches may still associate this ATM
@@ -147,7 +146,7 @@ impl Forwarder {
         match self.pipeline.gate.set(lease) {
             LeaseChange::None => {}
             LeaseChange::Gone => {
-                self.fast_path().invalidate_all();
+                self.offloader.restart(&mut self.pipeline.context());
                 self.pipeline.context().expect_switchover(now);
                 self.pipeline.drop_held(DropReason::NotActive, now, out);
                 let (affinity, cx) = &mut self.pipeline.split();
@@ -156,7 +155,7 @@ impl Forwarder {
                 cx.routing.table.forget_outliers();
             }
             LeaseChange::NewEpoch => {
-                self.fast_path().invalidate_all();
+                self.offloader.restart(&mut self.pipeline.context());
                 self.pipeline.drop_held(DropReason::LeaseExpired, now, out);
                 let (affinity, cx) = &mut self.pipeline.split();
                 affinity.exclusive.end_epoch(cx, |_| true, now);
@@ -205,7 +204,7 @@ impl Forwarder {
     /// Restarts the announcements, ahead of any other frame. Call this if the last batch was
     /// discarded because the lease had expired.
     pub fn announce_again(&mut self, now: Instant) {
-        self.fast_path().invalidate_all();
+        self.offloader.restart(&mut self.pipeline.context());
         self.announcer.begin(now);
     }
 
@@ -324,11 +323,8 @@ impl Forwarder {
         if cx.routing.may_solicit() {
             for (iface, nic) in cx.routing.ifaces.iter_mut() {
                 let (interface, counters) = (&nic.interface, &mut *cx.counters);
-                let fast_path = &cx.flows.connections.fast_path;
-                let is_offloaded = |client| fast_path.on_link(client).next().is_some();
                 let link = (iface, interface, &nic.budget);
-                nic.neighbours
-                    .solicit(link, is_offloaded, now, out, counters);
+                nic.neighbours.solicit(link, now, out, counters);
                 nic.atms.solicit(link, now, out, counters);
                 for atm in nic.loss.ping(nic.atms.resolved_ipv4(), now) {
                     crate::gate::ping(iface, interface, atm, out);
@@ -342,7 +338,7 @@ impl Forwarder {
         self.pipeline.apply_neighbour_changes(now, out);
         let (affinity, cx) = &mut self.pipeline.split();
         if cx.routing.path_mtus.expire(now) {
-            cx.flows.connections.fast_path.invalidate_all();
+            cx.flows.connections.journal.push(Change::Table);
         }
         self.announcer.expire(now);
         cx.flows.fragments.expire(now);

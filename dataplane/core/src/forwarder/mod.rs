@@ -23,16 +23,16 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use crate::affinity::handover::Accounts;
 use crate::announce::{Announcer, Context};
-use crate::conntrack::{Load, Progress};
+use crate::conntrack::{Change, Load, Progress};
 use crate::flow::{Direction, Flow};
 use crate::frame::FrameInfo;
 use crate::gate::Resolving;
 use crate::neighbour::ifaces::Nic;
-use crate::offload::hashing_maps::Offloader;
+use crate::offload::Offloader;
 use crate::pipeline::Pipeline;
 use crate::{
-    Activity, Counters, DropReason, FlowKey, FlowLabels, Frame, Gso, HashSeed, IfaceId, Interface,
-    Limits, MacAddr, Outlier, Sink, Verdict, Volume,
+    Activity, Counters, DropReason, FiveTuple, FlowLabels, Frame, Gso, HashSeed, IfaceId,
+    Interface, Limits, MacAddr, Outlier, Sink, Verdict, Volume,
 };
 use floating::HostTraffic;
 
@@ -56,7 +56,7 @@ impl Forwarder {
     pub fn new(interface: Interface, limits: Limits, seed: &HashSeed) -> Self {
         Self {
             pipeline: Pipeline::new(interface, &limits, seed),
-            offloader: Offloader::new(seed),
+            offloader: Offloader::default(),
             announcer: Announcer::default(),
             host_traffic: HostTraffic::default(),
             direction: Direction::ToServer,
@@ -131,7 +131,7 @@ impl Forwarder {
         &self,
         key: &ConnectionKey,
         now: Instant,
-        last_use: impl Fn(&FlowKey) -> Option<Instant>,
+        last_use: impl Fn(&FiveTuple) -> Option<Instant>,
     ) -> Option<Progress> {
         let connections = &self.pipeline.flows.connections;
         connections.progress(Flow::from_key(key), now, last_use)
@@ -315,7 +315,7 @@ impl Forwarder {
                     now,
                 )
             {
-                pipeline.flows.connections.fast_path.invalidate_all();
+                pipeline.flows.connections.journal.push(Change::Table);
             }
             return Verdict::Host;
         }

@@ -2,14 +2,15 @@
 
 use std::net::Ipv4Addr;
 
+use dataplane_maps::Maps;
 use model::Instant;
+use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
 use super::Forwarder;
+use crate::Sink;
 use crate::flow::Flow;
-use crate::offload::ClusterAddresses;
-use crate::offload::hashing_maps::{self, HashingMaps, Report, Template};
-use crate::{CachedClient, FastPath, Sink};
+use crate::offload::{ClusterAddresses, Reported};
 
 impl Forwarder {
     /// Returns the addresses of the installed table whose packets must not bypass the forwarder.
@@ -31,103 +32,86 @@ impl Forwarder {
         self.pipeline.counters.count_bypassed(frames);
     }
 
-    /// Returns the flow entries for the kernel's fast path.
-    pub const fn fast_path(&mut self) -> &mut FastPath {
-        &mut self.pipeline.flows.connections.fast_path
-    }
-
     /// Adds the frames that the kernel has forwarded to the counters. `read` returns the frames,
     /// packets and bytes of the kernel counter with the given index.
-    pub fn count_offloaded(&mut self, read: impl Fn(u32) -> [u64; 3]) {
-        let fast_path = &mut self.pipeline.flows.connections.fast_path;
-        fast_path.count(read, &mut self.pipeline.counters);
+    pub fn count_offloaded(&mut self, read: impl Fn(u16) -> [u64; 3]) {
+        self.offloader
+            .paths
+            .count(read, &mut self.pipeline.counters);
     }
 
-    /// Enables the hashing maps. Call this before the first connection is added. From then on, call
-    /// [`take_punts`](Self::take_punts) and [`take_clients`](Self::take_clients) after each batch.
-    pub fn enable_hashing_maps(&mut self) {
-        self.pipeline.flows.connections.punts.enable();
-        self.pipeline.flows.connections.sticky.changed = Some(Vec::new());
-        self.pipeline.affinity.exclusive.in_doubt.keep_changes();
-    }
-
-    /// Returns the bits of the kernel's punt bitmap that have changed, each with its value.
-    pub fn take_punts(&mut self) -> impl Iterator<Item = (u32, bool)> {
-        let punts = &mut self.pipeline.flows.connections.punts;
-        for (flow, is_in_doubt) in self.pipeline.affinity.exclusive.in_doubt.take_changes() {
-            punts.set(flow, is_in_doubt);
+    /// Writes what has changed to the kernel's maps, and returns the number of bindings that did
+    /// not fit. Call this after each batch has been sent, so that the kernel cannot overtake it.
+    /// Unless `may_report` is set, the forwarder gets all packets that would be reported.
+    pub fn update_kernel(
+        &mut self,
+        maps: &impl Maps,
+        may_report: bool,
+        now: Instant,
+        out: &mut impl Sink,
+    ) -> usize {
+        if maps.take_replaced() {
+            self.withdraw(maps, now, out);
+            self.offloader.restart(&mut self.pipeline.context());
         }
-        punts.take_changes()
+        let may_report = may_report && !self.announcer.is_beginning();
+        if !may_report || !self.offloader.is_complete() {
+            self.withdraw(maps, now, out);
+        }
+        let (was_reporting, (affinity, cx)) =
+            (self.offloader.is_reporting(), &mut self.pipeline.split());
+        let failures = self
+            .offloader
+            .update(cx, &mut affinity.exclusive.in_doubt, maps, now);
+        if was_reporting && !self.offloader.is_reporting() {
+            self.replay_reports(maps, now, out);
+        }
+        match may_report && self.offloader.is_complete() {
+            true => self.offloader.set_reporting(maps, true),
+            false => self.withdraw(maps, now, out),
+        }
+        failures
     }
 
-    /// Returns the changes to the kernel's cache of sticky clients. Write them, and replay the
-    /// reports, before the next call of [`handle_timeout`](Self::handle_timeout).
-    pub fn take_clients(&mut self) -> Vec<CachedClient> {
-        let cx = self.pipeline.context();
-        let changed = cx
-            .flows
-            .connections
-            .sticky
-            .changed
-            .as_mut()
-            .map(std::mem::take);
-        let changed = changed.into_iter().flatten();
-        changed
-            .filter_map(|key| self.offloader.cached_client(&cx, key))
-            .collect()
+    /// Returns when [`update_kernel`](Self::update_kernel) is due, if no frame or request comes.
+    pub fn next_update(&self) -> Option<Instant> {
+        let has_changes = self.pipeline.flows.connections.journal.len() > 0;
+        has_changes
+            .then_some(Instant::BOOT)
+            .or(self.offloader.poll_timeout())
     }
 
-    /// Returns when [`review_hashing_maps`](Self::review_hashing_maps) should next be called, if at
-    /// all.
-    pub fn next_review(&self) -> Option<Instant> {
-        self.offloader.next_review(&self.pipeline.flows)
-    }
-
-    /// Returns whether the kernel's maps are out of date. If so, withdraw them, replay their
-    /// reports, and publish the result of [`build_hashing_maps`](Self::build_hashing_maps).
-    pub fn review_hashing_maps(&mut self, now: Instant) -> bool {
-        self.pipeline.flows.has_sent_by_hash = false;
-        let wanted = self.templates(now);
-        self.offloader.review(&wanted, now)
-    }
-
-    /// Records that the hashing maps were withdrawn and all their reports replayed. Call this
-    /// before installing a table, loading a snapshot, or starting or ending an epoch.
-    pub fn forget_hashing_maps(&mut self) {
-        self.offloader.forget();
-    }
-
-    /// Returns the maps to publish, if any. The previous ones must have been withdrawn, and all of
-    /// their reports replayed.
-    pub fn build_hashing_maps(&mut self, now: Instant) -> Option<HashingMaps> {
-        let wanted = self.templates(now);
-        self.offloader.build(&self.pipeline.routing, wanted, now)
-    }
-
-    /// Updates the connection table for a segment that the kernel forwarded using the latest
-    /// [`HashingMaps`]. Sends no frame, and works without the lease.
-    pub fn replay(&mut self, report: &Report, now: Instant, out: &mut impl Sink) {
-        if let Some(sent) = self.offloader.parse(&self.pipeline.routing.table, report) {
-            self.pipeline.replay(sent, now, out);
+    /// Stops the kernel from opening connections until the next update, and tracks all that it has
+    /// opened. Call this before changing the table or the epoch, and before loading a snapshot.
+    pub fn withdraw(&mut self, maps: &impl Maps, now: Instant, out: &mut impl Sink) {
+        if self.offloader.is_reporting() {
+            self.offloader.set_reporting(maps, false);
+            self.replay_reports(maps, now, out);
         }
     }
 
-    /// Notes that the kernel has forwarded segments without a report, because its ring was full.
-    /// `services` has a bit for each service of the latest [`HashingMaps`].
-    pub fn note_unreported(&mut self, services: u64, now: Instant) {
+    /// Updates the connection table for the packets that the kernel has reported, and returns
+    /// their number. Sends no frame, and works without the lease.
+    pub fn replay_reports(&mut self, maps: &impl Maps, now: Instant, out: &mut impl Sink) -> usize {
         let (affinity, cx) = &mut self.pipeline.split();
-        for (bit, service) in self.offloader.services.iter().enumerate() {
-            if services >> bit & 1 == 1 && !planted::is(Bug::UnreportedForgotten) {
-                let any = Flow::new(Ipv4Addr::UNSPECIFIED.into(), 0, *service, 0);
+        for service in maps.take_unreported() {
+            if !planted::is(Bug::UnreportedForgotten) {
+                let any = Flow::new(
+                    Ipv4Addr::UNSPECIFIED.into(),
+                    0,
+                    VirtualServiceId(service),
+                    0,
+                );
                 affinity.exclusive.note_overflow(cx, any, now);
             }
         }
-    }
-
-    fn templates(&mut self, now: Instant) -> Vec<Template> {
-        if self.announcer.is_beginning() {
-            return Vec::new();
-        }
-        hashing_maps::templates(&mut self.pipeline.context(), now)
+        maps.read_reports(|report| {
+            if let Some(report) = Reported::parse(&self.pipeline.routing.table, report) {
+                if report.segment.opens && !report.is_reply {
+                    self.offloader.watch(report.flow.service());
+                }
+                self.pipeline.replay(&report, now, out);
+            }
+        })
     }
 }

@@ -83,7 +83,8 @@ impl Replacement {
 impl Forwarder {
     /// Marks the next table as part of a snapshot. With node leases, this ATM serves no address
     /// until [`replace_some`](Self::replace_some) has loaded the connections.
-    pub const fn expect_snapshot(&mut self) {
+    pub fn expect_snapshot(&mut self) {
+        self.offloader.restart(&mut self.pipeline.context());
         self.pipeline.gate.is_loading = true;
     }
 
@@ -99,6 +100,7 @@ impl Forwarder {
     /// dropped, because an ATM that needs a snapshot is out of date and must not send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
         let (affinity, cx) = &mut self.pipeline.split();
+        self.offloader.restart(cx);
         if (with.step, with.next) == (0, 0) && cx.flows.connections.unrecorded.len() > 0 {
             // Unrecorded connections are about to lose their entries. Mark every service as having
             // untracked connections, because the service IDs may have changed.

@@ -263,7 +263,7 @@ impl AtmNeighbours {
         out: &mut S,
         counters: &mut Counters,
     ) {
-        self.neighbours.solicit(link, |_| false, now, out, counters);
+        self.neighbours.solicit(link, now, out, counters);
     }
 
     fn position(&self, address: IpAddr) -> Option<usize> {

@@ -87,7 +87,8 @@ pub(crate) struct Changes {
     pub(crate) discarded: usize,
     /// Set if a permanent entry has lost or changed its MAC address.
     pub(crate) has_moved: bool,
-    /// The clients whose MAC address was forgotten or has changed.
+    /// The clients whose entry was due. The fast path must leave their next packet to the
+    /// forwarder, which finds the current MAC address and keeps the entry in use.
     pub(crate) moved_clients: Vec<IpAddr>,
 }
 
@@ -232,6 +233,14 @@ impl Neighbours {
         Ok(UNRESOLVED)
     }
 
+    /// Returns the MAC address of any neighbour, if it is resolved.
+    pub(crate) fn known_mac(&self, address: IpAddr) -> Option<MacAddr> {
+        match self.position(address) {
+            Some(position) => self.mac(position),
+            None => self.clients.get(&address)?.0.mac,
+        }
+    }
+
     /// Returns whether there is no capacity to resolve another client.
     #[inline]
     pub(crate) fn is_flooded(&self) -> bool {
@@ -369,13 +378,10 @@ impl Neighbours {
         self.next
     }
 
-    /// Removes expired entries, and sends up to [`BATCH`] requests that are due. `is_offloaded`
-    /// returns whether the fast path forwards to a client, in which case the client's entry counts
-    /// as in use.
+    /// Removes expired entries, and sends up to [`BATCH`] requests that are due.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
         (iface, interface, budget): (IfaceId, &Interface, &ArpBudget),
-        is_offloaded: impl Fn(IpAddr) -> bool,
         now: Instant,
         out: &mut S,
         counters: &mut Counters,
@@ -383,7 +389,7 @@ impl Neighbours {
         if self.next.is_none_or(|next| next > now) {
             return;
         }
-        self.expire(is_offloaded, now, counters);
+        self.expire(now, counters);
         let permanent = self.all.iter_mut().map(|entry| (entry, false));
         let pending = self.pending.values_mut().map(|entry| (entry, true));
         let clients = self.clients.values_mut().map(|(entry, _)| (entry, false));
@@ -414,12 +420,7 @@ impl Neighbours {
     }
 
     /// Expires the entries that have not replied in time, and removes unused clients.
-    fn expire(
-        &mut self,
-        is_offloaded: impl Fn(IpAddr) -> bool,
-        now: Instant,
-        counters: &mut Counters,
-    ) {
+    fn expire(&mut self, now: Instant, counters: &mut Counters) {
         let changes = &mut self.changes;
         let has_failed = |entry: &NeighbourEntry| entry.due <= now && entry.is_absent();
         for entry in self.all.iter_mut().filter(|entry| has_failed(entry)) {
@@ -436,12 +437,8 @@ impl Neighbours {
             if entry.due > now {
                 return true;
             }
-            if is_offloaded(address) {
-                *needed = now + CLIENT_IDLE;
-            }
-            if entry.give_up(now, counters) {
-                changes.moved_clients.push(address);
-            }
+            entry.give_up(now, counters);
+            changes.moved_clients.push(address);
             entry.mac.is_some() && *needed > now
         });
     }

@@ -1,22 +1,40 @@
-//! Decides which flows are offloaded to the BPF fast path, and which frames bypass the forwarder.
+//! Keeps the maps of the kernel's fast path in step with the forwarder (ADR-0065). Bindings mirror
+//! the connection table. Paths, routes and rules cache the forwarder's decisions.
+//!
+//! Invariant: the kernel opens connections only while it has a binding for every key that has an
+//! entry or is in doubt. Otherwise it would take a packet of such a key for a first one.
 
-pub(crate) mod fast_path;
-pub(crate) mod hashing_maps;
-pub(crate) mod invalidation;
-pub(crate) mod punts;
+mod bindings;
+mod cache;
+mod paths;
+mod reports;
+mod routes;
+mod rules;
 
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
 
-use dataplane_wire::ip::Ip;
+use dataplane_maps::Maps;
+use model::Instant;
+use model::ids::VirtualServiceId;
 
+use crate::affinity::exclusive::InDoubt;
+use crate::conntrack::{Change, Half};
 use crate::flow::Direction;
-use crate::frame::FrameInfo;
-use crate::neighbour::UNRESOLVED;
-use crate::routing::Path;
+use crate::table::services::ServiceTable;
 use crate::tracker::context::Context;
-use crate::transport::Segment;
-use crate::{FiveTuple, FlowLabels, Gso};
-use fast_path::FlowSpec;
+use bindings::Writes;
+pub(crate) use paths::Paths;
+pub(crate) use reports::Reported;
+use routes::Routes;
+use rules::Rules;
+
+/// The interval at which the paths of services with new connections are checked, and at which
+/// bindings that did not fit are tried again.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// The entries whose bindings one update writes to an emptied map, in about 300 µs.
+const LOAD_SLICE: usize = 512;
 
 /// The addresses whose TCP and UDP packets the forwarder must receive. Other TCP and UDP packets
 /// may bypass the forwarder, because it would only leave them to the host (ADR-0033).
@@ -32,59 +50,274 @@ pub struct ClusterAddresses {
     pub behind_nat: Vec<IpAddr>,
 }
 
-/// Offloads this flow to the BPF fast path if it is eligible. Call before rewriting `packet`.
-#[cold]
-pub(crate) fn offload_flow(
-    cx: &mut Context<'_>,
-    (id, direction): (u32, Direction),
-    frame: FrameInfo,
-    packet: &Ip<&mut [u8]>,
-    path: &Path,
-) -> Option<()> {
-    let entry = &cx.flows.connections[id];
-    let is_sampled = entry.is_sampled && direction == Direction::ToServer;
-    let is_eligible = entry.is_established() && entry.may_offload() && !is_sampled;
-    let (flow, binding) = is_eligible.then(|| entry.owner())?;
-    let service = cx.service(flow).ok()?;
-    // Do not offload if the port has moved to another service, because a new connection to that
-    // service may have the same five-tuple.
-    let owner = cx
-        .routing
-        .table
-        .find_service(service.vip, service.protocol, flow.vip_port());
-    let owner = owner.and_then(|at| cx.routing.table.service(at)).ok()?;
-    let next_hop = path.egress.next_hop.filter(|mac| *mac != UNRESOLVED)?;
-    let is_own =
-        cx.routing.ifaces.is_own_mac(next_hop) || cx.routing.ifaces.is_own_mac(frame.link.source);
-    if owner.id != service.id || service.outbound || is_own {
-        return None;
+/// How the kernel's bindings relate to the connection table.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// There are none, as on a backup.
+    #[default]
+    Empty,
+    /// The entries from this position on have none yet.
+    Loading(usize),
+    Complete,
+    /// They are out of date, and being removed.
+    Clearing,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Offloader {
+    phase: Phase,
+    pub(crate) paths: Paths,
+    routes: Routes,
+    rules: Rules,
+    /// The bindings that the kernel lacks, and the time at which they are tried.
+    unwritten: BTreeSet<Half>,
+    next_try: Instant,
+    /// Set if an entry has no binding because no table has had its service.
+    lacks_service: bool,
+    /// The services whose paths the next review checks.
+    watched: BTreeSet<VirtualServiceId>,
+    next_review: Instant,
+    is_reporting: bool,
+}
+
+impl Offloader {
+    /// Discards all bindings. They are written again if this ATM has a lease.
+    pub(crate) fn restart(&mut self, cx: &mut Context<'_>) {
+        if self.phase != Phase::Empty {
+            self.phase = Phase::Clearing;
+        }
+        cx.flows.connections.journal.restart(false);
+        self.unwritten.clear();
+        self.lacks_service = false;
     }
-    let is_on_link = direction == Direction::ToClient
-        && cx
-            .routing
-            .table
-            .is_on_link(flow.client(), path.egress.iface);
-    let segment = Segment::parse(packet).ok()?;
-    let flow_spec = FlowSpec {
-        epoch: cx.gate.lease()?.epoch,
-        labels: FlowLabels {
-            service: Some(service.id),
-            server: Some(binding.server),
-        },
-        tuple: FiveTuple {
-            protocol: segment.protocol,
-            source: SocketAddr::new(packet.source(), segment.source_port),
-            destination: SocketAddr::new(packet.destination(), segment.destination_port),
-        },
-        iface: frame.iface,
-        ours: frame.link.destination,
-        is_on_link,
-        no_offload: packet.is_fragment() || matches!(frame.offload.gso, Gso::Udp { .. }),
-        egress: path.egress,
-        translation: path.translation,
-    };
-    cx.flows
-        .connections
-        .fast_path
-        .add(id, (flow, binding), direction, &flow_spec)
+
+    /// Takes note of the table that has just been installed.
+    pub(crate) fn follow_table(&mut self, cx: &mut Context<'_>, old: &ServiceTable) {
+        let (journal, mut has_other_keys) = (&mut cx.flows.connections.journal, false);
+        for service in cx.routing.table.services() {
+            let end = (service.vip, service.protocol);
+            let before = journal.set_service(service.id, end);
+            has_other_keys |= before.map_or(self.lacks_service, |it| it != end);
+        }
+        // A host that is no longer a server's next hop has lost its neighbour entry.
+        for hop in old.next_hops() {
+            if !cx.routing.ifaces.get(hop.iface).neighbours.has(hop.address) {
+                journal.push(Change::Neighbour(hop.address));
+            }
+        }
+        let has_same_routes = cx.routing.table.next_hop.is_same(&old.next_hop);
+        journal.push(if has_same_routes {
+            Change::Table
+        } else {
+            Change::Routes
+        });
+        if has_other_keys {
+            self.restart(cx);
+        }
+    }
+
+    pub(crate) const fn is_reporting(&self) -> bool {
+        self.is_reporting
+    }
+
+    /// After switching this off, the caller must replay the reports.
+    pub(crate) fn set_reporting(&mut self, maps: &impl Maps, is_on: bool) {
+        if std::mem::replace(&mut self.is_reporting, is_on) != is_on {
+            maps.set_reporting(is_on);
+        }
+    }
+
+    /// Has a service's paths checked soon, because its new connections may change their rights.
+    pub(crate) fn watch(&mut self, service: VirtualServiceId) {
+        self.watched.insert(service);
+    }
+
+    /// Returns when [`update`](Self::update) has work without a change in the journal.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let is_busy = matches!(self.phase, Phase::Loading(_) | Phase::Clearing)
+            || self.rules.cache.has_outdated()
+            || self.routes.cache.has_outdated();
+        let timers = [
+            is_busy.then_some(Instant::BOOT),
+            (!self.unwritten.is_empty()).then_some(self.next_try),
+            (!self.watched.is_empty()).then_some(self.next_review),
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    /// Makes the next update check all paths, whatever the time.
+    #[cfg(test)]
+    pub(crate) fn review_all(&mut self, table: &ServiceTable) {
+        self.watched.extend(table.services().iter().map(|it| it.id));
+        self.next_review = Instant::BOOT;
+    }
+
+    /// Returns whether the kernel has every binding that it needs to open connections.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.phase == Phase::Complete && self.unwritten.is_empty()
+    }
+
+    /// Writes the changes to the kernel. Returns the number of bindings that did not fit.
+    pub(crate) fn update(
+        &mut self,
+        cx: &mut Context<'_>,
+        in_doubt: &mut InDoubt,
+        maps: &impl Maps,
+        now: Instant,
+    ) -> usize {
+        self.rules
+            .cache
+            .remove_outdated(|key| maps.set_rule(key, None));
+        self.routes
+            .cache
+            .remove_outdated(|key| maps.set_route(key, None));
+        let Some(epoch) = self.advance(cx, in_doubt, maps, now) else {
+            (in_doubt.changed, cx.flows.connections.sticky.changed) = (None, None);
+            self.watched.clear();
+            return 0;
+        };
+        let mut changes = cx.flows.connections.journal.take();
+        let doubted = in_doubt.changed.replace(Vec::new()).into_iter().flatten();
+        changes.extend(doubted.map(|flow| Change::Binding(Half::Requests(flow))));
+        if self.next_try <= now {
+            let due = std::iter::from_fn(|| self.unwritten.pop_first());
+            changes.extend(due.take(LOAD_SLICE).map(Change::Binding));
+        }
+        self.invalidate(cx, &changes, maps, now);
+        let failures = self.write_bindings(cx, in_doubt, &changes, maps, now);
+        self.write_rules(cx, &changes, maps, now);
+        maps.set_scopes(self.rules.cache.scope(), self.routes.cache.scope());
+        maps.enable(Some(epoch));
+        failures
+    }
+
+    /// Takes the next step towards [`Phase::Complete`]. Returns the epoch of the bindings, if the
+    /// kernel may have any.
+    fn advance(
+        &mut self,
+        cx: &mut Context<'_>,
+        in_doubt: &InDoubt,
+        maps: &impl Maps,
+        now: Instant,
+    ) -> Option<u64> {
+        if self.phase == Phase::Clearing {
+            maps.enable(None);
+            maps.clear_some_bindings().then_some(())?;
+            self.phase = Phase::Empty;
+        }
+        let lease = cx.gate.lease().filter(|_| !cx.gate.is_loading)?;
+        let connections = &mut cx.flows.connections;
+        if self.phase == Phase::Empty {
+            connections.journal.restart(true);
+            connections.journal.push(Change::Routes);
+            self.unwritten = in_doubt.keys().map(Half::Requests).collect();
+            self.phase = Phase::Loading(0);
+        }
+        if let Phase::Loading(next) = self.phase {
+            self.phase = match connections.bind_some(next, LOAD_SLICE, now) {
+                true => Phase::Loading(next + LOAD_SLICE),
+                false => Phase::Complete,
+            };
+        }
+        Some(lease.epoch.0)
+    }
+
+    /// Removes or corrects what the caches have and the forwarder would no longer do.
+    fn invalidate(
+        &mut self,
+        cx: &mut Context<'_>,
+        changes: &[Change],
+        maps: &impl Maps,
+        now: Instant,
+    ) {
+        let has_routes = changes.contains(&Change::Routes);
+        if has_routes {
+            self.routes.cache.flush();
+            for (iface, nic) in cx.routing.ifaces.iter() {
+                maps.set_mac(iface.0, nic.interface.mac.0);
+            }
+        }
+        if has_routes || changes.contains(&Change::Table) {
+            // No packet may be reading a table of slots that is removed.
+            self.set_reporting(maps, false);
+            self.rules.flush(&cx.routing.table, maps);
+            self.paths.refresh(cx, None, maps, now);
+        }
+        for change in changes {
+            if let Change::Neighbour(address) = change {
+                self.routes.remove_through(*address, maps);
+            }
+        }
+        let clients = cx.flows.connections.sticky.changed.replace(Vec::new());
+        for client in clients.into_iter().flatten() {
+            // A sweep must see each connection that has relied on the rule.
+            if self.rules.check_client(cx, client, maps) {
+                self.set_reporting(maps, false);
+            }
+        }
+    }
+
+    fn write_bindings(
+        &mut self,
+        cx: &mut Context<'_>,
+        in_doubt: &InDoubt,
+        changes: &[Change],
+        maps: &impl Maps,
+        now: Instant,
+    ) -> usize {
+        let mut writes = Writes::default();
+        for change in changes {
+            let used = match *change {
+                Change::Binding(half) => {
+                    self.unwritten.remove(&half);
+                    writes.rewrite(cx, in_doubt, half)
+                }
+                Change::Forwarded(flow, direction, iface) => {
+                    writes.offer(cx, in_doubt, flow, direction, iface)
+                }
+                Change::Hashed(_) | Change::Neighbour(_) | Change::Table | Change::Routes => None,
+            };
+            if let Some((flow, server, direction)) = used {
+                self.paths
+                    .add(cx, (flow.service(), server, direction), maps, now);
+                if direction == Direction::ToClient {
+                    self.routes.add(cx.routing, flow, maps);
+                }
+            }
+        }
+        self.lacks_service |= writes.lacks_service;
+        let failed = writes.apply(maps);
+        if !failed.is_empty() {
+            self.next_try = now + REVIEW_INTERVAL;
+        }
+        self.unwritten.extend(&failed);
+        failed.len()
+    }
+
+    fn write_rules(
+        &mut self,
+        cx: &mut Context<'_>,
+        changes: &[Change],
+        maps: &impl Maps,
+        now: Instant,
+    ) {
+        // Copying a table of slots takes a third of a millisecond.
+        let mut tables_left = 1;
+        for change in changes {
+            if let Change::Hashed(flow) = *change {
+                self.watched.insert(flow.service());
+                self.rules.add(cx, flow, &mut tables_left, maps, now);
+            }
+        }
+        if !self.watched.is_empty() && self.next_review <= now {
+            self.next_review = now + REVIEW_INTERVAL;
+            for service in &self.watched {
+                self.paths.refresh(cx, Some(*service), maps, now);
+            }
+            self.watched.retain(|id| {
+                let service = cx.routing.table.service_of(*id);
+                service.is_ok_and(|it| it.hashing.may_fall_quiet(now))
+            });
+        }
+    }
 }

@@ -30,7 +30,7 @@ use model::connections::Binding;
 use model::ids::ServerId;
 
 use crate::affinity::{Affinity, ecmp, schedule};
-use crate::flow::Flow;
+use crate::flow::{Direction, Flow};
 use crate::fragments::part::FragmentInfo;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::{Gate, TxPermit};
@@ -40,7 +40,9 @@ use crate::routing::{Path, Routing};
 use crate::tracker::FlowTracker;
 use crate::tracker::context::Context;
 use crate::transport::{Segment, protocol};
-use crate::{Counters, DropReason, Event, FlowLabels, HashSeed, Interface, Limits, Sink, Verdict};
+use crate::{
+    Counters, DropReason, Event, FlowLabels, Gso, HashSeed, Interface, Limits, Sink, Verdict,
+};
 use emitter::{Emitter, Piece};
 use probes::Probes;
 use relay::Relay;
@@ -247,6 +249,15 @@ impl Pipeline {
     fn path_to_server(&mut self, flow: Flow, binding: Binding) -> Result<Path, DropReason> {
         self.labels.server = Some(binding.server);
         self.routing.path(flow, binding)
+    }
+
+    /// Offers a connection to the kernel's fast path, after one of its packets.
+    #[inline(always)]
+    fn offer(&mut self, id: u32, direction: Direction, frame: FrameInfo, packet: &Ip<&mut [u8]>) {
+        let fits = !packet.is_fragment() && !matches!(frame.offload.gso, Gso::Udp { .. });
+        self.flows
+            .connections
+            .offer(id, direction, frame.iface, fits);
     }
 
     /// Sends a packet along `path`, or returns an ICMP error to its sender if it is too big.

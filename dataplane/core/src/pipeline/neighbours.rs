@@ -8,6 +8,7 @@ use dataplane_wire::{ipv4, ipv6};
 use model::Instant;
 
 use super::Pipeline;
+use crate::conntrack::Change;
 use crate::{Event, IfaceId, Sink};
 
 impl Pipeline {
@@ -26,7 +27,7 @@ impl Pipeline {
         }
     }
 
-    /// Sends the frames whose next hop has replied, and withdraws the flow entries whose next hop
+    /// Sends the frames whose next hop has replied, and ends the kernel's paths whose next hop
     /// has lost or changed its MAC address.
     pub(crate) fn apply_neighbour_changes(&mut self, now: Instant, out: &mut impl Sink) {
         for (iface, nic) in self.routing.ifaces.iter_mut() {
@@ -43,10 +44,13 @@ impl Pipeline {
                 self.counters.count_event(Event::UnresolvedDiscarded);
             }
             if changes.has_moved {
-                self.flows.connections.fast_path.invalidate_all();
+                self.flows.connections.journal.push(Change::Routes);
             }
             for client in changes.moved_clients {
-                self.flows.connections.withdraw_client(client);
+                self.flows
+                    .connections
+                    .journal
+                    .push(Change::Neighbour(client));
             }
         }
     }

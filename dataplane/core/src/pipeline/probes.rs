@@ -175,7 +175,7 @@ impl Pipeline {
         }))
     }
 
-    pub(super) fn record_probe(
+    fn record_probe(
         &mut self,
         flow: Flow,
         server: Option<ServerId>,

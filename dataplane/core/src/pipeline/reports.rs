@@ -1,5 +1,5 @@
-//! Tracks the segments that the kernel has sent to their hashed servers (ADR-0034). They update the
-//! connection table as in `segment`, except that the server has already been chosen.
+//! Tracks the packets that the kernel has forwarded and reported (ADR-0065). They update the
+//! connection table as in `segment` and `reverse`, except that the server has already been chosen.
 
 use std::time::Duration;
 
@@ -7,71 +7,86 @@ use model::Instant;
 use model::ids::ServerId;
 
 use super::Pipeline;
-use crate::Sink;
-use crate::affinity::schedule;
+use crate::conntrack::{Change, Half};
 use crate::flow::Flow;
+use crate::offload::Reported;
 use crate::transport::Segment;
+use crate::{Sink, nat};
 
 impl Pipeline {
-    pub(crate) fn replay(
+    pub(crate) fn replay(&mut self, report: &Reported, now: Instant, out: &mut impl Sink) {
+        let &Reported { flow, server, .. } = report;
+        let (segment, cx) = (&report.segment, &mut self.context());
+        let mut known = cx.flows.connections.find(flow);
+        let (mut is_bound, unchanged) = (report.is_new, cx.flows.connections.journal.len());
+        if !report.is_reply && known.is_some_and(|id| cx.remove_reused_hashed(id, segment)) {
+            cx.flows.connections.journal.truncate(unchanged);
+            (known, is_bound) = (None, true);
+        }
+        match known {
+            None if report.is_reply => return,
+            None if segment.opens => return self.replay_first(report, is_bound, now, out),
+            // The entry was removed while the kernel still had its binding.
+            None if segment.resets() => return cx.note_untracked(flow, false, now),
+            None => known = self.adopt(flow, server, None, now),
+            // The kernel has opened a connection just before it was told of this entry.
+            Some(_) if report.is_new => self.rebind(flow, server),
+            Some(_) => {}
+        }
+        let Some(id) = known else {
+            return self.context().note_untracked(flow, true, now);
+        };
+        if self.flows.connections[id].usable_binding() == Ok(server.into()) {
+            self.flows.connections.inherit(id);
+            match report.is_reply {
+                true => self.flows.touch_reverse(id, segment, now),
+                false => self.replay_request(id, segment, now),
+            }
+        }
+    }
+
+    /// Creates the entry of a connection that the kernel has opened. `is_bound` is set if the
+    /// kernel is known to have its bindings.
+    fn replay_first(
         &mut self,
-        (flow, hashed_server, segment): (Flow, ServerId, Segment),
+        report: &Reported,
+        is_bound: bool,
         now: Instant,
         out: &mut impl Sink,
     ) {
-        if self.is_probe(flow) {
-            return self.record_probe(flow, Some(hashed_server), None, now);
-        }
+        let &Reported { flow, server, .. } = report;
         let (affinity, cx) = &mut self.split();
-        let known = cx.flows.connections.find(flow);
-        let known = known.filter(|id| !cx.remove_reused_hashed(*id, &segment));
-        let id = match known {
-            Some(id) => Some(id),
-            None if segment.opens => {
-                if let Ok(mut permit) = cx.gate.permit(now, out) {
-                    cx.flows
-                        .make_room(flow.service(), cx.counters, now, &mut permit);
-                }
-                if cx.open_hashed(flow, hashed_server, &segment, now).is_err() {
-                    affinity.exclusive.note_overflow(cx, flow, now);
-                }
-                return;
-            }
-            None => self.replay_unknown(flow, hashed_server, &segment, now),
-        };
-        let connections = &mut self.flows.connections;
-        // Ignore a segment that went to a different server before the entry's punt bit was set.
-        let Some(id) =
-            id.filter(|id| connections[*id].usable_binding() == Ok(hashed_server.into()))
-        else {
-            return;
-        };
-        connections.inherit(id);
-        connections.check_sequence(id, segment.kind, segment.sequence, now);
-        let service = self.routing.table.service_of(flow.service());
-        if service.is_ok_and(|it| it.observes(segment.kind)) && connections[id].is_starting() {
-            self.context()
-                .observe_handshake(id, segment.kind, false, now);
+        if let Ok(mut permit) = cx.gate.permit(now, out) {
+            cx.flows
+                .make_room(flow.service(), cx.counters, now, &mut permit);
         }
-        self.context().track(id, &segment, Duration::ZERO, now);
+        let unchanged = cx.flows.connections.journal.len();
+        let Ok(id) = cx.open_hashed(flow, server, &report.segment, now) else {
+            affinity.exclusive.note_overflow(cx, flow, now);
+            return self.rebind(flow, server);
+        };
+        cx.link(id);
+        if is_bound {
+            cx.flows.connections.journal.truncate(unchanged);
+        }
     }
 
-    /// Adopts the connection of an untracked segment if it may be alive, and returns its ID.
-    fn replay_unknown(
-        &mut self,
-        flow: Flow,
-        hashed_server: ServerId,
-        segment: &Segment,
-        now: Instant,
-    ) -> Option<u32> {
-        let may_complete = self.flows.lost_handshakes.contains(flow, now);
-        let may_live = !segment.resets()
-            && (may_complete
-                || schedule::hashed_server_of_unknown(&self.routing.table, flow, now).is_some());
-        if may_live && let Some(id) = self.adopt(flow, hashed_server, None, now) {
-            return Some(id);
+    fn replay_request(&mut self, id: u32, segment: &Segment, now: Instant) {
+        let cx = &mut self.context();
+        let connections = &mut cx.flows.connections;
+        connections.check_sequence(id, segment.kind, segment.sequence, now);
+        let service = cx.routing.table.service_of(connections[id].flow.service());
+        if service.is_ok_and(|it| it.observes(segment.kind)) && connections[id].is_starting() {
+            cx.observe_handshake(id, segment.kind, false, now);
         }
-        self.context().note_untracked(flow, may_live, now);
-        None
+        cx.track(id, segment, Duration::ZERO, now);
+    }
+
+    /// Has the bindings that the kernel has inserted for a connection corrected or removed.
+    pub(crate) fn rebind(&mut self, flow: Flow, server: ServerId) {
+        let replies = nat::reverse_key(&self.routing.table, flow, server.into()).map(Half::Replies);
+        for half in std::iter::once(Half::Requests(flow)).chain(replies) {
+            self.flows.connections.journal.push(Change::Binding(half));
+        }
     }
 }

@@ -19,7 +19,6 @@ use crate::fragments::part::{FragmentInfo, FragmentKind};
 use crate::fragments::{DatagramKey, LaterFragment};
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
-use crate::offload::offload_flow;
 use crate::tracker::FragmentTarget;
 use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Sink, Verdict, nat};
@@ -414,9 +413,8 @@ impl Pipeline {
                 return Ok(Verdict::Held);
             }
         }
-        if self.flows.connections.fast_path.is_enabled() && piece == Piece::WithHeader {
-            let cx = &mut self.context();
-            offload_flow(cx, (id, Direction::ToClient), frame, packet, &path);
+        if piece == Piece::WithHeader && !outbound {
+            self.offer(id, Direction::ToClient, frame, packet);
         }
         self.transmit(frame, packet, &path, piece, now, &mut permit)
     }

@@ -20,7 +20,6 @@ use crate::flow::{Direction, Flow};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::neighbour::UNRESOLVED;
-use crate::offload::offload_flow;
 use crate::rewrite::{self, PlanError};
 use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Sink, Verdict};
@@ -149,11 +148,8 @@ impl Pipeline {
                 stick_again(&mut self.context(), flow, target.binding, now, permit)?;
             }
         }
-        if self.flows.connections.fast_path.is_enabled()
-            && let Some(id) = target.id.filter(|_| target.may_offload)
-        {
-            let cx = &mut self.context();
-            offload_flow(cx, (id, Direction::ToServer), frame, packet, path);
+        if let Some(id) = target.id.filter(|_| target.may_offload) {
+            self.offer(id, Direction::ToServer, frame, packet);
         }
         self.transmit(frame, packet, path, Piece::WithHeader, now, permit)
     }

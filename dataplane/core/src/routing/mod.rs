@@ -48,7 +48,7 @@ pub(crate) struct Routing {
     pub(crate) table: ServiceTable,
     pub(crate) ifaces: Ifaces,
     pub(crate) path_mtus: PathMtus,
-    /// Set while flow entries in the kernel may have a larger MTU than their path.
+    /// Set while the kernel's paths may have too large an MTU.
     has_stale_mtu: bool,
     narrowing_limit: Limiter,
     solicit_limit: SenderLimiter,
@@ -351,16 +351,27 @@ impl Routing {
     /// Returns whether `source` is impossible on the frame's interface: it is the broadcast address
     /// there, or belongs to another interface's network.
     pub(crate) fn is_spoofed(&self, source: IpAddr, frame: FrameInfo) -> bool {
-        let here = &self.ifaces.get(frame.iface).interface;
+        self.is_spoofed_on(source, frame.iface, || self.came_directly(frame))
+    }
+
+    /// Like [`is_spoofed`](Self::is_spoofed), for any frame on `iface`.
+    #[inline]
+    pub(crate) fn is_spoofed_on(
+        &self,
+        source: IpAddr,
+        iface: IfaceId,
+        came_directly: impl FnOnce() -> bool,
+    ) -> bool {
+        let here = &self.ifaces.get(iface).interface;
         if here.is_near(source) {
             return here.is_broadcast(source);
         }
         // A relayed frame may arrive on any interface.
-        if !self.ifaces.is_multihomed() || !self.came_directly(frame) {
+        if !self.ifaces.is_multihomed() || !came_directly() {
             return false;
         }
         let hop = self.table.next_hop.lookup(source);
-        hop.is_some_and(|hop| hop.iface != frame.iface && hop.address == source)
+        hop.is_some_and(|hop| hop.iface != iface && hop.address == source)
     }
 
     /// Like [`is_spoofed`](Self::is_spoofed), for a client's packet to `vip`. Routers may send the

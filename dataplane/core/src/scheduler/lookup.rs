@@ -46,6 +46,11 @@ impl Lookup {
         }
     }
 
+    /// Returns a number that only this table and its clones have, as long as one of them exists.
+    pub(crate) fn id(&self) -> usize {
+        Arc::as_ptr(&self.places).addr()
+    }
+
     pub(crate) fn is_filled(&self) -> bool {
         self.share.is_empty() || self.places.get().is_some()
     }

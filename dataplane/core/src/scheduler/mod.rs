@@ -19,7 +19,7 @@ use conf::Scheduler;
 use model::ids::ServerId;
 
 use crate::DropReason;
-pub(crate) use lookup::{Lookup, LookupTables, PLACES};
+pub(crate) use lookup::{Lookup, LookupTables};
 pub(crate) use slow_start::{FULL, SlowStart};
 use wlc::Wlc;
 use wrr::Wrr;

@@ -288,20 +288,20 @@ impl ServiceHashing {
         self.is_ecmp() || (may_be_unknown && self.expects_unknown(now))
     }
 
-    /// Returns whether the service is busy and would schedule its next new connection by hash,
-    /// without a record.
-    pub(crate) fn is_busy_by_hash(&self, now: Instant) -> bool {
-        self.activity.is_still_busy(now) && self.has_hashed() && !self.needs_mark()
+    /// Returns whether the next new connection would go by hash without a record, and `auto` would
+    /// not take a turn.
+    pub(crate) fn opens_by_hash(&self, now: Instant) -> bool {
+        let is_certain = !self.is_auto || self.is_ecmp() || self.activity.is_still_busy(now);
+        is_certain && self.has_hashed() && !self.needs_mark() && self.rule().is_some()
     }
 
-    /// Returns the hashed servers that are in both the `current` and the `next` set, and are not
+    /// Returns whether [`opens_by_hash`](Self::opens_by_hash) may end without a packet.
+    pub(crate) fn may_fall_quiet(&self, now: Instant) -> bool {
+        self.is_auto && self.activity.is_still_busy(now)
+    }
+
+    /// Returns whether a hashed server is in both the `current` and the `next` set, and is not
     /// watched.
-    pub(crate) fn lasting_servers(&self) -> impl Iterator<Item = ServerId> {
-        let servers = self.agreed.current.iter().map(|it| it.server);
-        servers.filter(|it| self.is_lasting(*it))
-    }
-
-    /// Returns whether [`lasting_servers`](Self::lasting_servers) includes `server`.
     pub(crate) fn is_lasting(&self, server: ServerId) -> bool {
         let Hashing {
             current,
@@ -312,9 +312,9 @@ impl ServiceHashing {
         is_hashable(current, server) && is_hashable(next, server) && !watched.contains(&server)
     }
 
-    /// Returns the servers of each slot in the `current` and in the `next` set.
-    pub(crate) fn slots(&self) -> impl Iterator<Item = (ServerId, ServerId)> {
-        self.current.slots().zip(self.next.slots())
+    /// Returns the lookup tables of the `current` and the `next` set.
+    pub(crate) const fn lookups(&self) -> [&Lookup; 2] {
+        [&self.current, &self.next]
     }
 
     /// Notes that a first packet was sent to its hashed server untracked.

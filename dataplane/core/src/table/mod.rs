@@ -169,13 +169,13 @@ pub struct NextHop {
     rule: Arc<Lookup>,
     routers: Arc<[Hop]>,
     spares: Arc<[(Hop, IpAddr)]>,
-    on_link: Option<Arc<[(Prefix, IfaceId)]>>,
+    prefixes: Option<Arc<[Prefix]>>,
 }
 
 impl NextHop {
     /// Wraps a lookup function, which must be fast and must always give the same result.
     ///
-    /// Functions cannot be compared, so a table with a new one invalidates the whole fast path.
+    /// Functions cannot be compared, so a table with a new one ends the fast path's routes.
     /// Clone this value for as long as the routes stay the same.
     pub fn new(rule: impl Fn(IpAddr) -> Option<Hop> + Send + Sync + 'static) -> Self {
         Self::by_source(move |_, to| rule(to))
@@ -189,7 +189,7 @@ impl NextHop {
             rule: Arc::new(rule),
             routers: Arc::default(),
             spares: Arc::default(),
-            on_link: None,
+            prefixes: None,
         }
     }
 
@@ -217,18 +217,18 @@ impl NextHop {
         &self.spares
     }
 
-    /// Lists all networks that the function reaches without a router. An ATM with several
-    /// interfaces needs them to forward first packets in the kernel (ADR-0034).
+    /// Lists all networks that the function tells apart. Without them, the fast path needs a route
+    /// for each client.
     #[must_use]
-    pub fn with_on_link(self, networks: impl IntoIterator<Item = (Prefix, IfaceId)>) -> Self {
+    pub fn with_prefixes(self, prefixes: BTreeSet<Prefix>) -> Self {
         Self {
-            on_link: Some(networks.into_iter().collect()),
+            prefixes: Some(prefixes.into_iter().collect()),
             ..self
         }
     }
 
-    pub(crate) fn on_link(&self) -> Option<&[(Prefix, IfaceId)]> {
-        self.on_link.as_deref()
+    pub(crate) fn prefixes(&self) -> Option<&[Prefix]> {
+        self.prefixes.as_deref()
     }
 
     /// Returns whether the two routing tables have the same routers and share the same lookup

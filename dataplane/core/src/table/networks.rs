@@ -33,9 +33,8 @@ impl NetworkSet {
         self.0.is_empty()
     }
 
-    /// Returns the first address and the prefix length of each network.
-    pub(crate) fn networks(&self) -> impl Iterator<Item = (IpAddr, u8)> {
-        self.0.iter().map(|it| (it.address(), it.length()))
+    pub(crate) fn networks(&self) -> &[Prefix] {
+        &self.0
     }
 
     #[cold]

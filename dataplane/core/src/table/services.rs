@@ -10,7 +10,7 @@ use model::connections::sticky::StickyKey;
 use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::ServicePorts;
-use model::{Instant, PerList, SharedList};
+use model::{Instant, PerList, Prefix, SharedList};
 
 use crate::activity::Activity;
 use crate::flow::{Flow, OVER_MAX};
@@ -36,6 +36,8 @@ pub(crate) struct ServiceTable {
     pub(crate) arp_interval: Duration,
     pub(crate) next_hop: NextHop,
     pub(crate) blocked: NetworkSet,
+    /// The VIPs, the servers and the ATMs, sorted.
+    pub(crate) own_hosts: Vec<Prefix>,
     pub(crate) reply_sources: ReplySources,
     pub(crate) roles: Roles,
     /// Set if this ATM serves any ECMP address.
@@ -209,7 +211,11 @@ impl ServiceTable {
         let floating: ConfigSet<AddressKey> =
             table.floating.iter().map(|it| (*it).into()).collect();
         let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
+        let hosts = table.services.iter().map(|it| it.vip);
+        let hosts = hosts.chain(servers.iter().map(|it| it.address));
+        let hosts = hosts.chain(table.vips.iter().chain(&table.atms).copied());
         Self {
+            own_hosts: sorted(hosts.map(|it| Prefix::new(it, u8::MAX))),
             reply_sources: ReplySources::new(&table),
             has_ecmp: services.iter().any(|service| service.hashing.is_ecmp()),
             restricts_clients: services
@@ -376,13 +382,6 @@ impl ServiceTable {
         self.vips.iter().copied().filter(is_new).collect()
     }
 
-    pub(crate) fn server_ids(&self) -> impl Iterator<Item = ServerId> {
-        let places = (0..=u16::MAX).zip(&self.servers_at.0);
-        places
-            .filter(|(_, at)| **at != IdIndex::NONE)
-            .map(|(id, _)| ServerId(id))
-    }
-
     /// Returns the interface on which a VIP is announced, or `None` if the address is not a VIP or
     /// is announced by BGP.
     pub(crate) fn iface_of(&self, vip: IpAddr) -> Option<IfaceId> {
@@ -503,11 +502,16 @@ impl ServiceTable {
         all.filter(|address| self.is_behind_nat(*address))
     }
 
-    /// Returns the VIPs and the addresses of the servers. The list may have duplicates.
-    pub(crate) fn special_hosts(&self) -> impl Iterator<Item = IpAddr> {
-        let servers = self.servers.iter().map(|server| server.address);
-        let vips = self.services.iter().map(|service| service.vip);
-        servers.chain(vips).chain(self.vips.iter().copied())
+    /// Returns whether this table may refuse a connection that `old` has forwarded, because of its
+    /// client or its port.
+    pub(crate) fn refuses_others_than(&self, old: &Self) -> bool {
+        let differs = |new: &CompiledService| {
+            old.service_of(new.id).is_ok_and(|old| {
+                let is_remapped = || new.hashing.agreed() != old.hashing.agreed();
+                new.ports != old.ports || (new.hashing.is_ecmp() && is_remapped())
+            })
+        };
+        self.vips != old.vips || self.blocked != old.blocked || self.services.iter().any(differs)
     }
 
     /// Returns whether a NAT server offers a service on this port.
@@ -705,14 +709,6 @@ impl ServiceKey {
 }
 
 impl CompiledService {
-    /// Returns whether `other` has the same rules for keeping connections on their servers.
-    pub(crate) fn keeps_servers_like(&self, other: &Self) -> bool {
-        match self.protocol {
-            Protocol::Tcp => self.reset == other.reset,
-            Protocol::Udp => self.per_packet == other.per_packet && self.has_share_of(other),
-        }
-    }
-
     pub(super) fn has_share_of(&self, other: &Self) -> bool {
         self.share == other.share
     }

@@ -1,17 +1,18 @@
-//! Remembers half-open connections that were removed from the connection table (ADR-0034). The
-//! forwarder would reset such a connection, but the fast path may let its handshake complete. The
-//! forwarder must then adopt the connection.
+//! Remembers the hashed half-open connections that were removed from the connection table. The
+//! kernel takes a flood of SYNs so fast that it evicts real handshakes, which must still complete.
 
 use std::time::Duration;
 
 use model::Instant;
 
 use crate::flow::Flow;
-use crate::offload::punts::{PUNT_BITS, bit_of};
+use crate::scheduler::hash_client;
 
 /// The maximum segment lifetime (RFC 9293 §3.4.2), which bounds the delay of a duplicate SYN. Linux
 /// also stops retransmitting its SYN-ACK within this time.
 const SYN_LIFETIME: Duration = Duration::from_mins(2);
+
+const BITS: u32 = 1 << 22;
 
 /// A filter of client addresses and ports. Each key is kept for between one and two times
 /// [`SYN_LIFETIME`]. False positives are possible.
@@ -27,7 +28,7 @@ impl LostHandshakes {
         if let Some(full) = newer.take_if(|(since, _)| now >= *since + SYN_LIFETIME) {
             *older = Some(full);
         }
-        let (_, bits) = newer.get_or_insert_with(|| (now, vec![0; PUNT_BITS as usize / 64]));
+        let (_, bits) = newer.get_or_insert_with(|| (now, vec![0; BITS as usize / 64]));
         let bit = bit_of(flow);
         bits[bit as usize / 64] |= 1 << (bit % 64);
     }
@@ -38,6 +39,11 @@ impl LostHandshakes {
             now < *since + 2 * SYN_LIFETIME && bits[bit as usize / 64] >> (bit % 64) & 1 == 1
         })
     }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "only the low bits count")]
+fn bit_of(flow: Flow) -> u32 {
+    hash_client(flow.client(), flow.port()) as u32 % BITS
 }
 
 #[cfg(test)]

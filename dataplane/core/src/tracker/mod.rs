@@ -46,9 +46,6 @@ impl From<Flow> for FragmentTarget {
 #[derive(Debug)]
 pub(crate) struct FlowTracker {
     pub(crate) connections: Connections,
-    /// Set if a connection has been sent to its hashed server since the hashing maps were last
-    /// reviewed.
-    pub(crate) has_sent_by_hash: bool,
     /// See [`Forwarder::sample_transfers`](crate::Forwarder::sample_transfers).
     pub(crate) samples_transfers: bool,
     pub(crate) lost_handshakes: LostHandshakes,
@@ -63,7 +60,6 @@ impl FlowTracker {
     pub(crate) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
             connections: Connections::new(limits, seed),
-            has_sent_by_hash: false,
             samples_transfers: false,
             lost_handshakes: LostHandshakes::default(),
             socket_lists: SocketLists::default(),
@@ -171,7 +167,7 @@ impl FlowTracker {
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
         let entry = &self.connections[id];
-        if entry.is_half_open() && self.connections.punts.is_enabled() {
+        if entry.is_half_open() && entry.is_unrecorded() && self.connections.journal.is_on() {
             self.lost_handshakes.insert(entry.flow, now);
         }
         if entry.record.is_local() {
@@ -260,11 +256,8 @@ impl FlowTracker {
             if let Some((is_listed, _)) = self.socket_lists.look_up(table, &self.connections[id]) {
                 self.connections.set_listed(id, is_listed);
             }
-            // A client whose address has become a VIP must be refused, and the fast path cannot do
-            // that.
-            let owner = self.connections[id].owner();
-            if table.is_vip(owner.0.client()) {
-                self.connections.fast_path.withdraw(id, owner);
+            if self.connections.journal.is_on() && !may_bypass(table, &self.connections[id]) {
+                self.connections.rebind(id);
             }
         }
     }
@@ -277,4 +270,21 @@ impl FlowTracker {
             counters.count_event(Event::NatCollision);
         }
     }
+}
+
+/// Returns whether this table lets a connection's packets bypass the forwarder. A scan must follow
+/// each change for which [`ServiceTable::refuses_others_than`] holds.
+pub(crate) fn may_bypass(table: &ServiceTable, entry: &Connection) -> bool {
+    let (flow, binding) = entry.owner();
+    table.service_of(flow.service()).is_ok_and(|service| {
+        let needs_record = service.hashing.is_ecmp()
+            && entry.record.is_local()
+            && service.hashing.stable(flow) != Some(binding.server);
+        // If the port has moved, a connection to another service may have the same five-tuple.
+        service.ports.contains(flow.vip_port())
+            && !service.outbound
+            && !needs_record
+            && !table.is_martian(flow.client())
+            && !table.blocked.contains(flow.client())
+    })
 }

@@ -20,7 +20,7 @@ use model::planted::{self, Bug};
 
 use super::recorder::Recorder;
 use super::{Decision, Target, schedule};
-use crate::conntrack::{Connection, SyncState};
+use crate::conntrack::{Change, Connection, SyncState};
 use crate::flow::Flow;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
@@ -215,7 +215,7 @@ impl Ecmp {
                 cx.adopt(flow, hashed_server, None, &mut self.adoptions, now)
             };
         }
-        cx.flows.has_sent_by_hash = true;
+        cx.flows.connections.journal.push(Change::Hashed(flow));
         cx.flows.make_room(flow.service(), cx.counters, now, permit);
         let id = cx.open_hashed(flow, hashed_server, segment, now).ok();
         if let (None, Ok(service)) = (id, cx.service_mut(flow)) {

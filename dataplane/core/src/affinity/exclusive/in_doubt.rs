@@ -37,9 +37,8 @@ const SLICE: usize = 256;
 #[derive(Debug)]
 pub(crate) struct InDoubt {
     keys: BTreeMap<Flow, Doubt>,
-    /// The keys that were added (`true`) or removed, in order. `None` unless the punt bitmap needs
-    /// them.
-    changes: Option<Vec<(Flow, bool)>>,
+    /// The keys that were added or removed. `None` unless the kernel has bindings for them.
+    pub(crate) changed: Option<Vec<Flow>>,
     last_commit: Instant,
     next_pass: Instant,
     /// The key after which the current pass continues.
@@ -75,21 +74,15 @@ impl InDoubt {
     pub(super) fn new() -> Self {
         Self {
             keys: BTreeMap::new(),
-            changes: None,
+            changed: None,
             last_commit: Instant::BOOT,
             next_pass: Instant::BOOT,
             cursor: Bound::Unbounded,
         }
     }
 
-    /// Starts collecting the changes for [`take_changes`](Self::take_changes).
-    pub(crate) fn keep_changes(&mut self) {
-        self.changes = Some(Vec::new());
-    }
-
-    /// Returns the keys that were added (`true`) or removed since the last call, in order.
-    pub(crate) fn take_changes(&mut self) -> impl Iterator<Item = (Flow, bool)> {
-        self.changes.iter_mut().flat_map(|all| all.drain(..))
+    pub(crate) fn keys(&self) -> impl Iterator<Item = Flow> {
+        self.keys.keys().copied()
     }
 
     pub(crate) fn contains(&self, flow: Flow) -> bool {
@@ -217,17 +210,17 @@ impl InDoubt {
 
     fn remove(&mut self, flow: Flow) {
         if self.keys.remove(&flow).is_some()
-            && let Some(changes) = &mut self.changes
+            && let Some(changed) = &mut self.changed
         {
-            changes.push((flow, false));
+            changed.push(flow);
         }
     }
 
     fn insert(&mut self, flow: Flow, now: Instant) -> &mut Doubt {
         if !self.contains(flow)
-            && let Some(changes) = &mut self.changes
+            && let Some(changed) = &mut self.changed
         {
-            changes.push((flow, true));
+            changed.push(flow);
         }
         self.keys.entry(flow).or_insert(Doubt {
             may_open: false,

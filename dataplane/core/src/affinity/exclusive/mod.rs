@@ -28,7 +28,8 @@ use crate::table::services::CompiledService;
 use crate::tracker::context::Context;
 use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Sink};
-use in_doubt::{Abandoned, InDoubt};
+use in_doubt::Abandoned;
+pub(crate) use in_doubt::InDoubt;
 
 /// At most 100 TCP connections a second are adopted, after a burst of 1,000. The limit is needed
 /// because each adoption writes a record, and forged segments are indistinguishable from real ones.
@@ -402,7 +403,6 @@ impl Exclusive {
         if let Ok(service) = cx.service_mut(flow) {
             service.hashing.note_overflow(now);
         }
-        cx.flows.has_sent_by_hash = true;
         self.begin_marking(cx, flow, now);
         cx.note_untracked(flow, true, now);
     }
@@ -429,6 +429,10 @@ impl Exclusive {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Decision, DropReason> {
         let hashed_server = schedule::hashed_server_of_unknown(&cx.routing.table, flow, now);
+        let hashed_server = hashed_server.or_else(|| {
+            cx.flows.lost_handshakes.contains(flow, now).then_some(())?;
+            cx.service(flow).ok()?.hashing.stable(flow)
+        });
         let hashed_server = hashed_server.filter(|_| !collides(cx, flow, hashed_server));
         let hashed_server = hashed_server.ok_or(DropReason::NoConnection)?;
         let target = Target::new(cx.service(flow)?, segment, None, hashed_server.into());

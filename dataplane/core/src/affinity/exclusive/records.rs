@@ -10,7 +10,7 @@ use model::planted::{self, Bug};
 
 use super::{Exclusive, Opening, replication};
 use crate::affinity::Resolution;
-use crate::conntrack::{Connections, ExpiryOwner, SyncEvent, SyncState};
+use crate::conntrack::{Change, Connections, ExpiryOwner, SyncEvent, SyncState};
 use crate::flow::Flow;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
@@ -52,7 +52,9 @@ impl Exclusive {
                     .ok_or(DropReason::ReplicatorFull)?;
             }
         }
-        cx.flows.has_sent_by_hash |= opening.record == SyncState::Hashed;
+        if record == SyncState::Hashed {
+            cx.flows.connections.journal.push(Change::Hashed(flow));
+        }
         let held = opening.holds.then_some(packet);
         let id = cx.open((flow, opening.binding), first, record, held, now)?;
         cx.link(id);

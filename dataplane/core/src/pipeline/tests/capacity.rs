@@ -1,12 +1,12 @@
 //! Tests that thousands of services share their server lists, even across updates (ADR-0042).
 
+use dataplane_maps::COUNTERS_MAX;
 use model::SharedList;
 use model::hashing::{HashedServer, Hashing};
 
 use super::*;
+use crate::Event;
 use crate::flow::Direction;
-use crate::offload::fast_path::FlowSpec;
-use crate::{Event, FastPath, FiveTuple, FlowLabels};
 
 /// Returns [`table`] with more VIPs, whose services have the same servers and hash table. As in the
 /// daemon, each table allocates its own lists.
@@ -75,57 +75,19 @@ fn one_more_vip_costs_one_burst_and_one_less_costs_none() {
 }
 
 #[test]
-fn a_flow_without_a_counter_of_its_own_is_invalidated_only_with_its_service() {
-    let mut rig = Rig::active();
-    rig.install(large_table(200));
-    rig.forwarder.fast_path().enable();
-    let flow = crate::flow::Flow::new(CLIENT.into(), 1, VirtualServiceId(1000), QUORUM);
-    let egress = rig
-        .forwarder
-        .pipeline
-        .routing
-        .path(flow, ServerId(0).into())
-        .unwrap()
-        .egress;
-    for (service, server) in (0..100).flat_map(|server| (1000..1200).map(move |it| (it, server))) {
-        let spec = FlowSpec {
-            epoch: Epoch(1),
-            labels: FlowLabels {
-                service: Some(VirtualServiceId(service)),
-                server: Some(ServerId(server)),
-            },
-            tuple: FiveTuple {
-                protocol: Protocol::Tcp,
-                source: (CLIENT, 1).into(),
-                destination: (VIP, QUORUM).into(),
-            },
-            iface: IfaceId::FIRST,
-            ours: ATM,
-            is_on_link: false,
-            no_offload: false,
-            egress,
-            translation: None,
-        };
-        let owner = (flow, ServerId(server).into());
-        rig.forwarder
-            .fast_path()
-            .add(0, owner, Direction::ToServer, &spec);
-    }
-    let counters = rig.forwarder.fast_path().between_ifaces().count();
-    assert_eq!(counters, FastPath::COUNTERS_MAX as usize / 2 + 200);
-
-    let mut invalidated = |table| {
-        rig.install(table);
-        let offsets = rig.forwarder.fast_path().take_offsets();
-        offsets
-            .filter(|(counter, _)| *counter >= FastPath::COUNTERS_MAX / 2)
-            .count()
+fn paths_beyond_the_counters_of_their_own_are_counted_by_service() {
+    let mut paths = crate::offload::Paths::default();
+    let mut counter = |service, server| {
+        paths.counter(
+            VirtualServiceId(service),
+            ServerId(server),
+            Direction::ToServer,
+        )
     };
-    let mut table = large_table(201);
-    assert_eq!(invalidated(table.clone()), 0);
-    let first = table.services.len() - 201;
-    table.services[first].reset = vec![ServerId(0)].into();
-    assert_eq!(invalidated(table.clone()), 1);
-    table.servers[1].port = Some(1);
-    assert_eq!(invalidated(table), 200);
+    let own = (0..100).flat_map(|server| (0..200).map(move |service| (service, server)));
+    let last = own.map(|(service, server)| counter(service, server)).max();
+    assert_eq!(last, Some(COUNTERS_MAX / 2 + 199));
+    assert_eq!((counter(7, 0), counter(7, 99)), (7, counter(7, 98)));
+    let last = (0..u16::MAX).map(|service| counter(service, 100)).max();
+    assert_eq!(last, Some(COUNTERS_MAX - 2));
 }

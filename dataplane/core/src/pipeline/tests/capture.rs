@@ -22,7 +22,7 @@ use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionBlock;
 use pcap_file::pcapng::blocks::opt_common::CommonOption;
 
 use crate::testing::Recorder;
-use crate::{DatagramKey, FlowKey, IfaceId, Sink};
+use crate::{DatagramKey, FiveTuple, IfaceId, Sink};
 
 /// A [`Recorder`] that also writes to the capture file.
 #[derive(Debug, Default)]
@@ -84,7 +84,7 @@ impl Sink for Capture {
         self.recorder.deliver(head, body);
     }
 
-    fn last_use(&self, _: &FlowKey) -> Option<Instant> {
+    fn last_use(&self, _: &FiveTuple) -> Option<Instant> {
         self.last_use
     }
 

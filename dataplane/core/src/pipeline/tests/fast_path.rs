@@ -102,22 +102,14 @@ proptest! {
 }
 
 #[test]
-fn any_change_of_path_withdraws_the_flow_entry() {
+fn the_end_of_a_connection_or_of_the_lease_withdraws_both_bindings() {
     type Change = fn(&mut Rig);
     fn send(rig: &mut Rig, flags: u8) {
         assert_eq!(rig.tcp(1, NAT, flags), Verdict::Transmit);
     }
-    let changes: [(&str, Change); 9] = [
+    let changes: [(&str, Change); 6] = [
         ("FIN", |rig| send(rig, FIN | ACK)),
         ("RST", |rig| send(rig, RST)),
-        ("routes", |rig| {
-            let mut table = nat::nat_table();
-            table.next_hop = NextHop::new(|address| Some(address.into()));
-            rig.install(table);
-        }),
-        ("an MTU", |rig| {
-            rig.forwarder.set_link(IfaceId::FIRST, ATM, 1400)
-        }),
         ("the deadline", |rig| rig.lease(1, rig.now)),
         ("another ownership", |rig| rig.lease(2, at(3_600_000))),
         ("no lease", |rig| rig.revoke_lease()),
@@ -125,11 +117,6 @@ fn any_change_of_path_withdraws_the_flow_entry() {
             rig.sleep(TIMEOUT / 2);
             rig.resolve_neighbours();
             rig.sleep(TIMEOUT * 2 / 3);
-        }),
-        ("a server that moves", |rig| {
-            let new = MacAddr([2; 6]);
-            let _host = rig.raw(&is_at(nat::SERVER, new));
-            rig.sleep(Duration::from_secs(1));
         }),
     ];
     for (what, change) in changes.iter().filter(|_| KernelOracle::is_there()) {
@@ -143,6 +130,26 @@ fn any_change_of_path_withdraws_the_flow_entry() {
             "{what}"
         );
     }
+}
+
+#[test]
+fn bindings_follow_a_smaller_mtu_and_a_server_that_moves() {
+    if !KernelOracle::is_there() {
+        return;
+    }
+    let (mut rig, frame) = path(0);
+    let large = tcp(1, NAT, ACK, &[0; 1400]).frame(ROUTER, ATM);
+    assert!(rig.is_offloaded(&large));
+    rig.forwarder.set_link(IfaceId::FIRST, ATM, 1400);
+    assert!(!rig.is_offloaded(&large) && rig.is_offloaded(&frame));
+
+    let new = MacAddr([2; 6]);
+    let _host = rig.raw(&is_at(nat::SERVER, new));
+    rig.sleep(Duration::from_secs(1));
+    let sent = rig
+        .oracle
+        .run(&mut rig.forwarder, IfaceId::FIRST, &frame, rig.now);
+    assert_eq!(sent[0][..6], new.0);
 }
 
 #[test]
@@ -183,7 +190,7 @@ fn a_connection_lives_and_counts_while_only_the_kernel_sees_it() {
     }
     assert!(!rig.is_offloaded(&frame));
     assert_eq!(
-        (rig.forwarder.connections(), rig.oracle.rules.len()),
+        (rig.forwarder.connections(), rig.oracle.take_bindings()),
         (0, 0)
     );
 }
@@ -205,7 +212,7 @@ fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
 }
 
 #[test]
-fn no_flow_entry_outlives_its_connection_or_source_port() {
+fn no_binding_outlives_its_connection_or_source_port() {
     for number in (0..VARIANTS).filter(|_| KernelOracle::is_there()) {
         let (mut rig, frame) = path(number);
         rig.replace(Replacement::new(Default::default(), []));
@@ -213,7 +220,7 @@ fn no_flow_entry_outlives_its_connection_or_source_port() {
         rig.forwarder.pipeline.flows.connections.forget_unrecorded();
         rig.tick();
         assert!(!rig.is_offloaded(&frame));
-        assert_eq!(rig.oracle.rules.len(), 0, "way {number}");
+        assert_eq!(rig.oracle.take_bindings(), 0, "way {number}");
     }
     if KernelOracle::is_there() {
         let (mut rig, frame) = path(1);
@@ -226,10 +233,10 @@ fn no_flow_entry_outlives_its_connection_or_source_port() {
         binding.source_port = port.checked_add(1);
         let moved = [(key(1, 70), binding)].into_iter().collect();
         rig.replace(Replacement::new(moved, []));
-        assert!(!rig.is_offloaded(&frame));
+        assert!(!rig.is_offloaded(&frame) && !rig.is_offloaded(&reply));
         assert_eq!(
-            (rig.forwarder.connections(), rig.oracle.rules.len()),
-            (1, 0)
+            (rig.forwarder.connections(), rig.oracle.take_bindings()),
+            (1, 2)
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of which flow entries a new table invalidates.
+//! Tests of which connections a new table takes from the kernel.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -9,8 +9,8 @@ use crate::testing::FIN;
 
 const OTHER_CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 8);
 
-/// A test case: its name, a change to [`nat_table`], and the [`flows`] whose entries the change
-/// must invalidate.
+/// A test case: its name, a change to [`nat_table`], and the [`flows`] that the kernel must then
+/// leave to the forwarder. The others follow the change in the kernel.
 type Change = (&'static str, fn(&mut ForwardingTable), &'static [usize]);
 
 const CHANGES: [Change; 17] = [
@@ -50,17 +50,17 @@ const CHANGES: [Change; 17] = [
     (
         "a method",
         |it| it.servers[0].method = ForwardingMethod::Direct,
-        &[0, 1],
+        &[],
     ),
     (
         "a server's port",
         |it| it.servers[2].port = Some(8022),
-        &[3, 4, 5],
+        &[4],
     ),
     (
         "a next hop",
         |it| it.servers[1].next_hop = it.servers[0].next_hop,
-        &[2],
+        &[],
     ),
     ("a new VIP", |it| it.vips.push([10, 1, 0, 101].into()), &[]),
     (
@@ -74,11 +74,7 @@ const CHANGES: [Change; 17] = [
         &[],
     ),
     ("a client is blocked", |it| block(it, "192.0.2.8"), &[2]),
-    (
-        "routes",
-        |it| it.next_hop = NextHop::new(|_| None),
-        &[0, 1, 2, 3, 4, 5],
-    ),
+    ("routes", |it| it.next_hop = NextHop::new(|_| None), &[4]),
 ];
 
 fn service(table: &mut ForwardingTable, id: u16) -> &mut VirtualService {
@@ -90,7 +86,7 @@ fn block(table: &mut ForwardingTable, network: &str) {
     table.blocked.push(network.parse().unwrap());
 }
 
-/// Returns a forwarder with six flow entries, and a frame for each.
+/// Returns a forwarder with six quiet bindings, and a frame for each.
 fn flows() -> (Rig, Vec<Vec<u8>>) {
     let mut rig = nat::rig();
     let mut frames = Vec::new();
@@ -126,6 +122,9 @@ fn a_change_invalidates_exactly_the_flows_that_it_concerns() {
         change(&mut table);
         rig.install(table);
         assert_eq!(not_offloaded(&mut rig, &frames), *concerned, "{what}");
+        for at in (0..frames.len()).filter(|at| !concerned.contains(at)) {
+            assert_eq!(rig.raw(&frames[at]), Verdict::Transmit, "{what}");
+        }
 
         rig.install(nat_table());
         rig.resolve_neighbours();
@@ -163,7 +162,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn no_series_of_tables_leaves_an_entry_that_differs_from_the_core(
+    fn no_series_of_tables_leaves_a_binding_that_differs_from_the_core(
         steps in vec((vec(0..CHANGES.len(), 0..4), vec(0..6_usize, 0..8)), 1..8),
     ) {
         if !KernelOracle::is_there() {

@@ -217,7 +217,6 @@ impl Rig {
             now: at(0),
             has_proxy_arp: true,
         };
-        rig.forwarder.enable_hashing_maps();
         rig.install(table);
         rig
     }
@@ -344,7 +343,7 @@ impl Rig {
         if self.has_proxy_arp {
             self.introduce_clients(bytes);
         }
-        let mut before = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
+        let before = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
         let sent = self.out.frames.len();
         let bypasses = self.oracle.bypasses(&self.forwarder, bytes, self.now);
         let frame = Frame {
@@ -358,16 +357,11 @@ impl Rig {
             let outcome = (verdict, self.out.frames.len());
             assert_eq!(outcome, (Verdict::Host, sent), "{bytes:02x?} is withheld");
         }
-        // The kernel forwards a stray segment to its hashed server, which is expected to reject it.
-        if !self.oracle.reports.is_empty() && verdict == drop(DropReason::NoConnection) {
-            before.clear();
-        }
         // A BPF test run supports neither offloads nor stale frames.
         if offload == Offload::default() && verdict != drop(DropReason::Stale) {
             let mut after = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
-            // Skip the comparison, because the hashing maps do not apply to a frame that predates
-            // them.
-            if !self.oracle.reports.is_empty() {
+            // The frame may have changed the state so that the same one would now be forwarded.
+            if !self.oracle.reports.is_empty() && verdict != Verdict::Transmit {
                 after.clear();
             }
             for of_kernel in before.into_iter().chain(after) {

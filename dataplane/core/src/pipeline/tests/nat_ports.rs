@@ -200,7 +200,7 @@ fn both_ports_of_a_host_are_served_by_the_core_and_by_the_kernel() {
         rig.forwarder.pipeline.flows.connections.forget_unrecorded();
         rig.tick();
         assert!(!rig.is_offloaded(&variant.first_frame(1, WEB)));
-        assert_eq!(rig.oracle.rules.len(), 0, "{variant:?}");
+        assert_eq!(rig.oracle.take_bindings(), 0, "{variant:?}");
     }
 }
 

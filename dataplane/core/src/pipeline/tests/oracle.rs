@@ -1,37 +1,44 @@
 //! Runs the kernel's fast path alongside the forwarder in every test, and compares their output.
 //!
-//! The kernel gets each frame twice: before the forwarder, to expose stale flow entries, and after
-//! it, to test the entry that the frame created. The forwarder must send whatever the kernel would,
+//! The kernel gets each frame twice: before the forwarder, to expose stale bindings, and after it,
+//! to test those that the frame created. The forwarder must send whatever the kernel would,
 //! byte for byte. If the kernel would filter a frame out, the forwarder must leave it to the host.
 
-use std::collections::BTreeSet;
 use std::sync::{LazyLock, Mutex};
 
-use dataplane_bpf::Kernel;
 use dataplane_bpf::testing::lacks_fast_path;
+use dataplane_bpf::{FastPath, Kernel};
+use dataplane_maps::{Maps, Report};
 use dataplane_wire::ipv4;
 use model::Instant;
 
-use crate::{ClusterAddresses, FastPath, FlowKey, Forwarder, HashingMaps, IfaceId, Report};
+use super::capture::Capture;
+use crate::offload::Reported;
+use crate::{ClusterAddresses, Forwarder, IfaceId};
 
 /// A pool of loaded BPF programs, because loading is slow. `None` if BPF is unavailable.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> =
-    LazyLock::new(|| (!lacks_fast_path()).then(|| Mutex::new(vec![load().unwrap()])));
+    LazyLock::new(|| (!lacks_fast_path()).then(|| Mutex::new(vec![load()])));
 
-fn load() -> std::io::Result<Kernel> {
-    Kernel::load_with_hashing(1024, FastPath::COUNTERS_MAX, &HashingMaps::SIZES)
+/// The capacity of the map of bindings.
+pub(super) const BINDINGS: u32 = 1 << 15;
+
+fn load() -> Kernel {
+    let kernel = Kernel::load_with_fast_path().unwrap();
+    let maps = kernel.fast_path().unwrap();
+    maps.resize(BINDINGS).unwrap();
+    assert!(maps.take_replaced());
+    kernel
 }
 
 #[derive(Default)]
 pub(super) struct KernelOracle {
     kernel: Option<Kernel>,
-    pub(super) rules: BTreeSet<FlowKey>,
-    /// The counters whose offset has been set.
-    offsets: BTreeSet<u32>,
     addresses: Option<ClusterAddresses>,
-    punts: BTreeSet<u32>,
-    /// The reports of the last run: one for each frame that went to its hashed server.
+    /// The reports of the last run.
     pub(super) reports: Vec<Report>,
+    /// Set if paths are reviewed only as often as in the daemon.
+    pub(super) is_patient: bool,
 }
 
 impl KernelOracle {
@@ -42,6 +49,15 @@ impl KernelOracle {
     /// Returns the BPF programs, with their state from the last run.
     pub(super) fn kernel(&self) -> &Kernel {
         self.kernel.as_ref().unwrap()
+    }
+
+    pub(super) fn maps(&self) -> &FastPath {
+        self.kernel().fast_path().unwrap()
+    }
+
+    /// Returns the number of bindings, and empties the kernel's maps.
+    pub(super) fn take_bindings(&mut self) -> usize {
+        self.kernel.as_ref().map_or(0, |_| self.maps().reset())
     }
 
     /// Returns whether the socket filter would keep this frame from the forwarder.
@@ -65,55 +81,72 @@ impl KernelOracle {
         kernel.test_run_bypass(frame).unwrap()
     }
 
-    /// Returns the frames that tc and XDP would send for this frame.
+    /// Brings the kernel up to date, for frames that arrive on `iface`. Returns false if BPF is
+    /// unavailable.
+    pub(super) fn update(
+        &mut self,
+        forwarder: &mut Forwarder,
+        iface: IfaceId,
+        now: Instant,
+    ) -> bool {
+        let Some(kernel) = borrow(&mut self.kernel) else {
+            return false;
+        };
+        if !self.is_patient {
+            forwarder
+                .offloader
+                .review_all(&forwarder.pipeline.routing.table);
+        }
+        for round in 0.. {
+            assert!(round < 1000, "the updates do not end");
+            let maps = kernel.fast_path().unwrap();
+            forwarder.update_kernel(maps, true, now, &mut Capture::default());
+            if forwarder.next_update().is_none_or(|due| due > now) {
+                break;
+            }
+        }
+        let lease = forwarder.pipeline.gate.lease();
+        kernel.set_epoch(lease.map_or(0, |lease| lease.epoch.0));
+        kernel.set_deadline(deadline(forwarder, now));
+        for (other, _) in forwarder.pipeline.routing.ifaces.iter() {
+            kernel.set_interface(other.0, if other == iface { 1 } else { 2 });
+        }
+        true
+    }
+
+    /// Returns the frames that tc and XDP would send for this frame. The forwarder does not learn
+    /// of them, so the bindings that they insert are removed again.
     pub(super) fn run(
         &mut self,
         forwarder: &mut Forwarder,
-        IfaceId(iface): IfaceId,
+        iface: IfaceId,
         frame: &[u8],
         now: Instant,
     ) -> Vec<Vec<u8>> {
-        let Some(kernel) = borrow(&mut self.kernel) else {
-            return Vec::new();
-        };
-        forwarder.fast_path().enable();
-        for (counter, offset) in forwarder.fast_path().take_offsets() {
-            kernel.set_offset(counter, offset).unwrap();
-            self.offsets.insert(counter);
-        }
-        for (key, rule) in forwarder.fast_path().take_changes() {
-            kernel.set_entry(&key, rule.as_ref());
-            match rule {
-                Some(_) => self.rules.insert(key),
-                None => self.rules.remove(&key),
-            };
-        }
-        for (bit, is_set) in forwarder.take_punts() {
-            kernel.set_punt(bit, is_set);
-            self.punts.insert(bit);
-        }
-        let has_hashing = update_hashing(kernel, forwarder, now);
-        kernel.set_clients(&forwarder.take_clients());
+        let mut sent = Vec::new();
         self.reports.clear();
-        if (self.rules.is_empty() && !has_hashing) || !can_test_run(frame) {
-            return Vec::new();
+        let mut is_outdated = true;
+        for is_xdp in [false, true] {
+            if (is_outdated && !self.update(forwarder, iface, now)) || !can_test_run(frame) {
+                break;
+            }
+            let kernel = self.kernel.as_ref().unwrap();
+            sent.extend(kernel.test_run(frame, is_xdp).unwrap());
+            assert_eq!(kernel.lost(), 0);
+            is_outdated = false;
+            kernel.fast_path().unwrap().read_reports(|report| {
+                self.reports.push(*report);
+                let report = Reported::parse(&forwarder.pipeline.routing.table, report).unwrap();
+                if report.is_new {
+                    forwarder.pipeline.rebind(report.flow, report.server);
+                    is_outdated = true;
+                }
+            });
         }
-        kernel.set_generation(forwarder.fast_path().generation());
-        kernel.set_epoch(
-            forwarder
-                .pipeline
-                .gate
-                .lease()
-                .map_or(0, |lease| lease.epoch.0),
-        );
-        kernel.set_deadline(deadline(forwarder, now));
-        for (IfaceId(other), _) in forwarder.pipeline.routing.ifaces.iter() {
-            kernel.set_interface(other, if other == iface { 1 } else { 2 });
+        if !self.reports.is_empty() {
+            self.update(forwarder, iface, now);
         }
-        let sent = kernel.test_run(frame).unwrap();
-        assert_eq!(kernel.lost(), 0);
-        kernel.read_reports(|report| self.reports.push(*report));
-        sent.into_iter().flatten().collect()
+        sent
     }
 }
 
@@ -123,27 +156,12 @@ fn deadline(forwarder: &Forwarder, now: Instant) -> u64 {
     lease.map_or(1, |()| u64::MAX)
 }
 
-/// Updates the hashing maps without waiting for their next scheduled review. Returns whether any
-/// maps exist.
-fn update_hashing(kernel: &Kernel, forwarder: &mut Forwarder, now: Instant) -> bool {
-    let is_stale = forwarder.next_review().is_some() && forwarder.review_hashing_maps(now);
-    if is_stale || forwarder.offloader.templates.is_empty() {
-        kernel.withdraw_hashing_maps();
-    }
-    if is_stale && let Some(maps) = forwarder.build_hashing_maps(now) {
-        kernel
-            .publish_hashing_maps(&maps.services, &maps.slots, &maps.templates, &maps.sources)
-            .unwrap();
-    }
-    !forwarder.offloader.templates.is_empty()
-}
-
 /// Fills `place` from the pool on first use. Returns `None` if BPF is unavailable.
 fn borrow(place: &mut Option<Kernel>) -> Option<&Kernel> {
     let spare = SPARE.as_ref()?;
     Some(place.get_or_insert_with(|| {
         let unused = spare.lock().unwrap().pop();
-        unused.unwrap_or_else(|| load().unwrap())
+        unused.unwrap_or_else(load)
     }))
 }
 
@@ -156,18 +174,11 @@ fn can_test_run(frame: &[u8]) -> bool {
 impl Drop for KernelOracle {
     fn drop(&mut self) {
         if let (Some(kernel), Some(spare)) = (self.kernel.take(), &*SPARE) {
-            for key in &self.rules {
-                kernel.set_entry(key, None);
+            let maps = kernel.fast_path().unwrap();
+            if maps.bindings_max() != BINDINGS {
+                return;
             }
-            for counter in &self.offsets {
-                kernel.set_offset(*counter, 0).unwrap();
-            }
-            for bit in &self.punts {
-                kernel.set_punt(*bit, false);
-            }
-            kernel.withdraw_hashing_maps();
-            kernel.read_reports(|_| ());
-            kernel.take_unreported();
+            maps.reset();
             spare.lock().unwrap().push(kernel);
         }
     }

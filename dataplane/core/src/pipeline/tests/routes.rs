@@ -169,7 +169,18 @@ fn a_next_hop_that_moves_without_an_announcement_is_found_again() {
     for (client, next_hop) in CLIENTS.into_iter().filter(|_| KernelOracle::is_there()) {
         let mut rig = rig(true);
         rig.connect(client, next_hop);
-        assert!(rig.sleep_beside(next_hop, OLD, 200_000) >= 6, "{client}");
+        let (mut requests, mut by_forwarder) = (0, 0);
+        for _ in 0..40 {
+            requests += rig.sleep_beside(next_hop, OLD, 5000);
+            if !rig.is_offloaded(&reply(client)) {
+                by_forwarder += 1;
+                rig.sent();
+                rig.assert_reply_goes_to(client, OLD);
+            }
+        }
+        // Each refresh of the entry, one in 30 s, costs one reply its place in the kernel.
+        assert!(requests >= 6 && by_forwarder <= 7, "{client}");
+        rig.sent();
         rig.assert_reply_goes_to(client, OLD);
         rig.sleep_beside(next_hop, NEW, 35_000);
         assert!(!rig.is_offloaded(&reply(client)), "{client}");

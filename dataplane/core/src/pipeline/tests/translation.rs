@@ -206,7 +206,7 @@ fn without_a_gateway_a_server_gets_no_icmp_error() {
 }
 
 /// Adds an MSS option to a SYN. The options in `before` put it at an even or an odd offset.
-fn with_mss(mut packet: Packet, before: &[u8], mss: u16) -> Packet {
+pub(super) fn with_mss(mut packet: Packet, before: &[u8], mss: u16) -> Packet {
     let [high, low] = mss.to_be_bytes();
     let mut options = [before, &[2, 4, high, low]].concat();
     options.resize(options.len().next_multiple_of(4), 0);

@@ -1,5 +1,4 @@
-//! Publishes and withdraws the kernel's hashing maps, and passes the kernel's reports to the core
-//! (ADR-0034).
+//! Passes the kernel's reports to the core, and lets the core write the kernel's maps (ADR-0065).
 
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use model::Instant;
 
 use super::Engine;
 use crate::offload::KernelOffload;
+use crate::stats::Count;
 use crate::tx_queue::TxQueue;
 
 /// While reports keep arriving, the engine polls them at least this often instead of being woken.
@@ -39,11 +39,10 @@ impl Reports {
         now: Instant,
     ) {
         self.replayed = Some(now);
-        let Some(kernel) = offload.fast_path() else {
+        let Some(maps) = offload.maps() else {
             return;
         };
-        forwarder.note_unreported(kernel.take_unreported(), now);
-        if kernel.read_reports(|report| forwarder.replay(report, now, out)) > 0 {
+        if forwarder.replay_reports(maps, now, out) > 0 {
             self.due = Some(now + REPORT_INTERVAL);
         } else {
             self.due.take_if(|due| *due <= now);
@@ -57,39 +56,20 @@ impl Engine {
             .replay(&self.offload, &mut self.forwarder, &mut self.tx_queue, now);
     }
 
-    /// Withdraws the hashing maps, then passes the kernel's remaining reports to the core.
-    pub(super) fn withdraw_hashing_maps(&mut self, now: Instant) {
-        if let Some(kernel) = self.offload.fast_path() {
-            kernel.withdraw_hashing_maps();
+    /// See [`Forwarder::withdraw`].
+    pub(super) fn withdraw(&mut self, now: Instant) {
+        if let Some(maps) = self.offload.maps() {
+            self.forwarder.withdraw(maps, now, &mut self.tx_queue);
         }
-        self.replay_reports(now);
-        self.forwarder.forget_hashing_maps();
     }
 
-    /// Returns when the hashing maps are next due for review. They stay withdrawn while a trace is
-    /// running or a snapshot is loading.
-    pub(super) fn next_review(&self) -> Option<Instant> {
-        let may_publish = self.traces.is_empty() && self.replacement.is_none();
-        self.forwarder.next_review().filter(|_| may_publish)
-    }
-
-    /// Writes this batch's changed punt bits to the kernel, and publishes new hashing maps if an
-    /// update is due.
-    pub(super) fn update_hashing(&mut self, now: Instant) {
-        let is_due = self.next_review().is_some_and(|due| due <= now);
-        let is_stale = is_due && self.forwarder.review_hashing_maps(now);
-        let Some(kernel) = self.offload.fast_path() else {
-            return;
-        };
-        if is_stale {
-            kernel.withdraw_hashing_maps();
-        }
-        if kernel.set_clients(&self.forwarder.take_clients()) || is_stale {
-            self.replay_reports(now);
-        }
-        self.offload.write_punts(&mut self.forwarder);
-        if is_stale && let Some(maps) = self.forwarder.build_hashing_maps(now) {
-            self.offload.publish_hashing_maps(&maps);
+    /// See [`Forwarder::update_kernel`]. A trace is to show all packets of short connections.
+    pub(super) fn update_kernel(&mut self, now: Instant) {
+        if let Some(maps) = self.offload.maps() {
+            let may_report = self.traces.is_empty() && self.replacement.is_none();
+            let out = &mut self.tx_queue;
+            let failures = self.forwarder.update_kernel(maps, may_report, now, out);
+            self.stats.add(Count::OffloadFull, failures);
         }
     }
 }
