@@ -25,14 +25,30 @@ pub(crate) struct Route {
     /// The host that receives the client's frames, or `None` for the active ATM.
     pub(crate) next_hop: Option<&'static str>,
     pub(crate) server: &'static str,
-    /// Set if short connections come from [`reused_client`].
-    pub(crate) reuses_ports: bool,
+    /// The number of consecutive addresses, from `address` on, over which clients are spread.
+    pub(crate) addresses: u32,
+    pub(crate) traffic: Traffic,
+}
+
+/// What the clients of a [`Route`] do in a loop.
+#[derive(Clone, Copy)]
+pub(crate) enum Traffic {
+    /// Short connections, each from a [`new_client`].
+    Connections,
+    /// Short connections, each from a [`reused_client`].
+    ReusedPorts,
+    /// One datagram and its reply, each from a [`new_client`].
+    Queries,
 }
 
 impl Route {
     /// Returns the same route with another name for its row.
     pub(crate) const fn named(self, name: &'static str) -> Self {
         Self { name, ..self }
+    }
+
+    pub(crate) const fn with(self, traffic: Traffic) -> Self {
+        Self { traffic, ..self }
     }
 }
 
@@ -46,7 +62,8 @@ const fn route(
     Route {
         name,
         address,
-        reuses_ports: false,
+        addresses: 1,
+        traffic: Traffic::Connections,
         next_hop,
         server,
     }
@@ -56,7 +73,7 @@ pub(crate) const TUNNEL: Route = route("tunnel", 101, None, "serv1");
 pub(crate) const DIRECT: Route = route("direct", 102, None, "serv2");
 pub(crate) const NAT: Route = route("nat", 103, None, "serv3");
 pub(crate) const BRIDGE: Route = route("no router", 12, Some("serv2"), "serv2");
-pub(crate) const NFTABLES: Route = route("nftables", 111, Some("peer"), "serv2");
+pub(crate) const NFTABLES: Route = route("nftables", 111, Some("peer"), "backend");
 pub(crate) const HAPROXY: Route = route("HAProxy", 112, Some("proxy"), "serv2");
 pub(crate) const ROUTING: Route = route("routing", 113, Some("router2"), "serv2");
 pub(crate) const IPVS: Route = route("IPVS", 114, Some("director"), "serv1");
@@ -103,6 +120,7 @@ EndNAT
 Services
   Service streams tcp:5001-5004 none {options}
   Service echo udp:7 none {options}
+  Service queries udp:53 none {options}
   Service discard udp:9 none {options}
 EndServices
 Servers
@@ -123,7 +141,7 @@ EndAtmPool
 /// A configuration template in which `N` stands for a server's number.
 const POOL: &str = "
 ServerPool poolN
-  AddServer servN streams/1 echo/1 discard/1
+  AddServer servN streams/1 echo/1 queries/1 discard/1
   CheckServerFrequency 30
   CheckServerTimeout 10
   CheckPortFrequency 30
@@ -138,16 +156,14 @@ EndVirtualHost
 const FORWARD: &str = "sysctl -q net.ipv4.ip_forward=1 \
     net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0";
 
-/// Sets up NAT with nftables. It uses many source addresses, because a single address would run out
-/// of ports within seconds.
+/// Sets up NAT with nftables at its cheapest: it translates only the destination, as `nat` does,
+/// and verifies no checksums.
 const PEER: &str = "
 ip address add 10.1.0.111/24 dev eth0
 nft 'table ip bench {
-  chain in { type nat hook prerouting priority -100; ip daddr 10.1.0.111 dnat to 10.1.0.12; }
-  chain out {
-    type nat hook postrouting priority 100; meta l4proto tcp snat to 10.65.0.1-10.65.255.254
-  }
-}'";
+  chain in { type nat hook prerouting priority -100; ip daddr 10.1.0.111 dnat to {backend}; }
+}'
+sysctl -q net.netfilter.nf_conntrack_checksum=0";
 
 const HAPROXY_CONF: &str = "
 global
@@ -157,7 +173,8 @@ listen bench
   timeout connect 5s
   timeout client 30s
   timeout server 30s
-  bind :5001-5004
+  option splice-auto
+  bind :5001-5004 shards by-thread
   server serv2 10.1.0.12
 ";
 
@@ -267,7 +284,8 @@ impl Rig {
                 .further_host("peer")
                 .further_host("proxy")
                 .further_host("router2")
-                .further_host("director");
+                .further_host("director")
+                .further_host(NFTABLES.server);
         } else {
             let heartbeat = Duration::from_millis(setup.heartbeat_ms);
             lab = lab.conf(with_heartbeats(3, 3, heartbeat, setup.lost)?);
@@ -447,12 +465,16 @@ fn build_routes(lab: &Lab, has_xdp: bool) {
         // A veth accepts frames from XDP only in polling mode, and enabling GRO turns that mode on.
         on_switch(&format!("ethtool -K {} gro on", bridge_port(atm)));
     }
-    let client = lab.host("client").unwrap().address();
+    let [client, peer, backend] =
+        ["client", "peer", NFTABLES.server].map(|name| lab.host(name).unwrap().address());
     for host in lab.hosts() {
         let route = match host.name() {
             "client" => format!("ip route add local {CLIENTS} dev lo"),
             // This server's default route goes through the active ATM.
             "serv3" => String::new(),
+            "backend" => {
+                format!("for to in {CLIENTS} {client}; do ip route add $to via {peer}; done")
+            }
             _ => format!("ip route add {CLIENTS} via {client}"),
         };
         run_script(lab, host.name(), &format!("{NO_TIME_WAIT}\n{route}"));
@@ -464,12 +486,12 @@ fn build_routes(lab: &Lab, has_xdp: bool) {
         &format!("{FORWARD}; ip route add {routed} via 10.1.0.12"),
     );
     decapsulate_in_kernel(lab, "serv1");
-    for server in ["serv1", "serv2", "serv3"] {
+    for server in ["serv1", "serv2", "serv3", NFTABLES.server] {
         run(server, DISCARD);
     }
     run("serv2", &format!("ip address add {routed} dev lo"));
-    run("serv2", "ip route add 10.65.0.0/16 via 10.1.0.111");
-    run("peer", &format!("{FORWARD}{PEER}"));
+    let translate = PEER.replace("{backend}", &backend.to_string());
+    run("peer", &format!("{FORWARD}{translate}"));
     run("proxy", "ip address add 10.1.0.112/24 dev eth0");
     start_haproxy(lab, "proxy");
 }

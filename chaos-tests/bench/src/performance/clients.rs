@@ -1,7 +1,8 @@
-//! Clients that open short connections.
+//! Clients that open short connections, or send queries.
 
 use std::io::{self, Read};
-use std::net::{SocketAddrV4, TcpStream};
+use std::iter;
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::thread::{self, sleep};
@@ -12,9 +13,10 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
 
 use super::IS_DEBUG;
-use super::cpu::busy_percent;
+use super::cpu::{CpuTimes, busy_percent};
+use super::queries;
 use super::sockets::GREET;
-use crate::rig::{DIRECT, Rig, Route, new_client, reused_client};
+use crate::rig::{DIRECT, Rig, Route, Traffic, new_client, reused_client};
 
 pub(crate) const CLIENTS: usize = 32;
 
@@ -43,6 +45,8 @@ pub(crate) struct Rate {
     pub(crate) per_second: f64,
     /// CPU usage. A value well below 100 means that the rate was not CPU-bound.
     pub(crate) busy_percent: f64,
+    /// The CPU time of the whole machine for each connection, in µs.
+    pub(crate) cpu: f64,
 }
 
 /// Measures each route `turns` times, and returns their means. The routes take turns, because a
@@ -51,24 +55,30 @@ pub(crate) fn compare<const N: usize>(routes: [(&Rig, Route); N], turns: u32) ->
     let mut means = [Rate::default(); N];
     for _ in 0..turns {
         for (mean, (rig, route)) in means.iter_mut().zip(routes) {
-            let rate = rate(rig, route, CLIENTS);
+            let rate = rate(rig, route);
             mean.per_second += rate.per_second / f64::from(turns);
             mean.busy_percent += rate.busy_percent / f64::from(turns);
+            mean.cpu += rate.cpu / f64::from(turns);
         }
     }
     means
 }
 
 /// Measures one turn of a route.
-pub(crate) fn rate(rig: &Rig, route: Route, clients: usize) -> Rate {
-    run_during(rig, route, clients, Duration::ZERO, |visits| {
+fn rate(rig: &Rig, route: Route) -> Rate {
+    run_during(rig, route, CLIENTS, Duration::ZERO, |visits| {
         sleep(WARM_UP);
-        let (before, begun) = (visits.count(), Instant::now());
-        let busy_percent = busy_percent(|| sleep(TURN));
-        Rate {
-            per_second: (visits.count() - before) as f64 / begun.elapsed().as_secs_f64(),
-            busy_percent,
-        }
+        let (first, mut rate, mut inner) = (visits.count(), Rate::default(), 0);
+        let cpu = CpuTimes::during(|| {
+            let (before, begun) = (visits.count(), Instant::now());
+            rate.busy_percent = busy_percent(|| sleep(TURN));
+            inner = visits.count() - before;
+            rate.per_second = inner as f64 / begun.elapsed().as_secs_f64();
+        });
+        // The clients go on while the threads' times are read, so half of that work counts.
+        let outer = visits.count() - first;
+        rate.cpu = cpu.total() / f64::midpoint(inner as f64, outer as f64);
+        rate
     })
 }
 
@@ -94,9 +104,11 @@ pub(crate) fn run_during<T: Send>(
     let (visits, started) = (Visits(Mutex::default()), AtomicU32::new(0));
     let begun = Instant::now();
     let visit_when_due = || {
-        let due = interval * started.fetch_add(1, Relaxed);
-        sleep(due.saturating_sub(begun.elapsed()));
-        let time = visit(route).unwrap_or_else(|error| panic!("{}: {error}", route.name));
+        let number = started.fetch_add(1, Relaxed);
+        sleep((interval * number).saturating_sub(begun.elapsed()));
+        let address = Ipv4Addr::from_bits(route.address.to_bits() + number % route.addresses);
+        let time = visit(Route { address, ..route });
+        let time = time.unwrap_or_else(|error| panic!("{}: {error}", route.name));
         visits.0.lock().unwrap().push(time.as_secs_f64() * 1e6);
     };
     thread::scope(|scope| {
@@ -116,13 +128,16 @@ pub(crate) fn run_during<T: Send>(
 /// Connects, reads one byte and the end of the stream, and closes. Returns the time to connect. The
 /// calling thread must be in the client's namespace.
 pub(crate) fn visit(route: Route) -> io::Result<Duration> {
+    let client = match route.traffic {
+        Traffic::Connections => new_client,
+        Traffic::ReusedPorts => reused_client,
+        Traffic::Queries => return queries::ask(route.address),
+    };
     let flags = SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::INET, SocketType::STREAM, flags, None)?;
-    match route.reuses_ports {
-        // A port may still be in use by a slow connection.
-        true => while bind(&socket, &reused_client()) == Err(Errno::ADDRINUSE) {},
-        false => bind(&socket, &new_client())?,
-    }
+    // A reused port may still be in use by a slow connection.
+    let mut attempts = iter::repeat_with(|| bind(&socket, &client()));
+    attempts.find(|it| *it != Err(Errno::ADDRINUSE)).unwrap()?;
     let mut stream = TcpStream::from(socket);
     // The timeout for writing also limits `connect` (socket(7)).
     stream.set_write_timeout(Some(OPEN_MAX))?;

@@ -5,16 +5,17 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use super::IS_DEBUG;
-use super::clients::{CLIENTS, WARM_UP, compare, fill_table, run_during};
+use super::clients::{CLIENTS, Rate, WARM_UP, compare, fill_table, run_during};
 use super::cpu::CpuTimes;
 use super::flows::Flows;
 use crate::report::Samples;
 use crate::rig::{
-    BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, NO_OFFLOAD, ROUTING, Rig, Route, Setup, TUNNEL, WRR,
-    run_script, start_haproxy,
+    BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, NO_OFFLOAD, ROUTING, Rig, Route, Setup, TUNNEL,
+    Traffic, WRR, run_script, start_haproxy,
 };
 
 pub(super) const RATE: &str = "New connections a second";
+pub(super) const ADDED_CPU: &str = "CPU time that the router adds to each, µs";
 pub(super) const REUSED_RATE: &str = "New connections a second from 4,096 reused ports";
 pub(super) const CONNECT: &str = "At 1,000 a second: time to connect, median, µs";
 pub(super) const ATMS_CPU: &str = "At 1,000 a second: CPU time of three atmd for a connection, µs";
@@ -22,6 +23,8 @@ pub(super) const MACHINE_CPU: &str =
     "At 1,000 a second: CPU time of the machine for a connection, µs";
 pub(super) const RECORDS: &str = "At 1,000 a second: sync records for 100 connections";
 pub(super) const RECORDED_RATE: &str = "New connections a second, % of HAProxy's";
+pub(super) const SERVICES_RATE: &str =
+    "New connections a second to 100 services, % of those to one";
 pub(super) const SYN_CPU: &str = "CPU time of the machine for a SYN, µs";
 pub(super) const HOST_RATE: &str = "New connections a second through HAProxy";
 
@@ -54,24 +57,8 @@ pub(super) fn measure(samples: &mut Samples) {
         (&rig, NFTABLES),
         (&rig, BRIDGE),
     ];
-    for ((_, route), rate) in routes.iter().zip(compare(routes, 3)) {
-        samples.add(RATE, route.name, rate.per_second);
-        samples.add(
-            "Use of the CPUs meanwhile, %",
-            route.name,
-            rate.busy_percent,
-        );
-    }
-    let routes = [HAPROXY, DIRECT, TUNNEL, NAT].map(|route| {
-        let reuses_ports = true;
-        (
-            &rig,
-            Route {
-                reuses_ports,
-                ..route
-            },
-        )
-    });
+    add_rates(samples, RATE, routes);
+    let routes = [HAPROXY, DIRECT, TUNNEL, NAT].map(|it| (&rig, it.with(Traffic::ReusedPorts)));
     for ((_, route), rate) in routes.iter().zip(compare(routes, 3)) {
         samples.add(REUSED_RATE, route.name, rate.per_second);
     }
@@ -81,6 +68,26 @@ pub(super) fn measure(samples: &mut Samples) {
     measure_cost(&recording, BY_WRR, samples);
     for rig in [rig, recording, slow] {
         rig.assert_no_failover();
+    }
+}
+
+/// Compares the routes, of which the last has no router. Adds their rates as the table `figure`,
+/// and the CPU time that each router adds. That table begins with nftables, for the ratios.
+pub(super) fn add_rates<const N: usize>(
+    samples: &mut Samples,
+    figure: &str,
+    routes: [(&Rig, Route); N],
+) {
+    let names = routes.iter().map(|(_, route)| route.name);
+    let mut rates: Vec<(&str, Rate)> = names.zip(compare(routes, 3)).collect();
+    for (name, rate) in &rates {
+        samples.add(figure, name, rate.per_second);
+        samples.add("Use of the CPUs meanwhile, %", name, rate.busy_percent);
+    }
+    let (_, unrouted) = rates.pop().unwrap();
+    rates.sort_by_key(|(name, _)| *name != NFTABLES.name);
+    for (name, rate) in rates {
+        samples.add(ADDED_CPU, name, rate.cpu - unrouted.cpu);
     }
 }
 
@@ -121,11 +128,36 @@ pub(super) fn measure_firewall(samples: &mut Samples) {
         (&walled, DIRECT.named("direct, firewall")),
         (&open, NAT),
         (&walled, NAT.named("nat, firewall")),
+        (&open, BRIDGE),
     ];
-    for ((_, route), rate) in routes.iter().zip(compare(routes, 3)) {
-        samples.add(RATE, route.name, rate.per_second);
-    }
+    add_rates(samples, RATE, routes);
     for rig in [open, walled] {
+        rig.assert_no_failover();
+    }
+}
+
+/// Spreads the same clients over 100 services, each at a VIP of its own.
+pub(super) fn measure_services(samples: &mut Samples) {
+    const FIRST: u8 = 150;
+    const COUNT: u8 = 100;
+    for (method, pool) in [(DIRECT, "pool2"), (NAT, "pool3")] {
+        let host = |last| {
+            let pools = format!("AddAtmPool ATMs\nAddServerPool {pool}");
+            format!("VirtualHost 10.1.0.{last}\n{pools}\nEndVirtualHost\n")
+        };
+        let rig = Rig::start(Setup {
+            conf: &(FIRST..FIRST + COUNT).map(host).collect::<String>(),
+            ..Setup::DEFAULT
+        });
+        fill_table(&rig);
+        let many = Route {
+            address: Ipv4Addr::new(10, 1, 0, FIRST),
+            addresses: COUNT.into(),
+            ..method
+        };
+        let [one, many] = compare([(&rig, method), (&rig, many)], 6);
+        let percent = 100.0 * many.per_second / one.per_second;
+        samples.add(SERVICES_RATE, method.name, percent);
         rig.assert_no_failover();
     }
 }

@@ -10,6 +10,7 @@ mod idle;
 mod ipvs;
 mod load;
 mod page;
+mod queries;
 mod scale;
 mod scaling;
 mod size;
@@ -79,6 +80,10 @@ enum Part {
     Recorded,
     /// Short connections behind the host's firewall
     Firewall,
+    /// UDP queries, as those of DNS
+    Queries,
+    /// Short connections to 100 services
+    Services,
     /// New UDP flows beside nftables
     UdpFlows,
     /// The limit of the forwarding thread
@@ -117,6 +122,8 @@ impl Part {
             Self::Host => connections::measure_host(samples),
             Self::Recorded => connections::measure_recorded(samples),
             Self::Firewall => connections::measure_firewall(samples),
+            Self::Queries => queries::measure(samples),
+            Self::Services => connections::measure_services(samples),
             Self::UdpFlows => connections::measure_udp_flows(samples),
             Self::Thread => load::measure_thread(samples),
             Self::Idle => idle::measure_pair(samples),

@@ -9,11 +9,12 @@ use std::process::Command;
 use clap::ValueEnum;
 
 use super::connections::{
-    ATMS_CPU, BY_WRR, CONNECT, HOST_RATE, MACHINE_CPU, ON_ACTIVE, ON_BACKUP, ON_OWN_HOST, RATE,
-    RECORDED_RATE, RECORDS, REUSED_RATE, SYN_CPU,
+    ADDED_CPU, ATMS_CPU, BY_WRR, CONNECT, HOST_RATE, MACHINE_CPU, ON_ACTIVE, ON_BACKUP,
+    ON_OWN_HOST, RATE, RECORDED_RATE, RECORDS, REUSED_RATE, SERVICES_RATE, SYN_CPU,
 };
 use super::idle::{PAIR_CPU, PAIR_MEMORY};
 use super::ipvs::SYN_RATE;
+use super::queries::QUERY_RATE;
 use super::size::{LIST_MEMORY, MEMORY, MOVE_TIME, SCRAPE_TIME};
 use super::{IS_DEBUG, Part, UPLOAD};
 use crate::report::{SUMMARY_COLUMNS, Samples, Summary, machine, tables};
@@ -22,8 +23,11 @@ use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
 const LINE_MAX: usize = 100;
 
 /// The figures that the page shows as tables. The data file has all figures.
-const SHOWN: [&str; 9] = [
+const SHOWN: [&str; 12] = [
     RATE,
+    QUERY_RATE,
+    ADDED_CPU,
+    SERVICES_RATE,
     REUSED_RATE,
     RECORDED_RATE,
     PAIR_CPU,

@@ -9,7 +9,7 @@ use chaos_tests::cluster::OPEN_MAX;
 use chaos_tests::lab::Lab;
 use rustix::net::{Shutdown, listen, shutdown};
 
-use crate::rig::{Rig, Route};
+use crate::rig::{NFTABLES, Rig, Route};
 
 const SINK: u16 = 5001;
 const SOURCE: u16 = 5002;
@@ -27,7 +27,8 @@ impl Services {
     pub(crate) fn start(lab: &Lab) -> Self {
         let cpus = thread::available_parallelism().unwrap().get();
         let mut listeners = Vec::new();
-        for host in lab.hosts().iter().filter(|host| host.is_server()) {
+        let hosts = lab.hosts().iter();
+        for host in hosts.filter(|it| it.is_server() || it.name() == NFTABLES.server) {
             for port in SINK..=GREET {
                 let listener = host.in_netns(|| TcpListener::bind(("0.0.0.0", port)));
                 let listener = listener.unwrap().unwrap();
