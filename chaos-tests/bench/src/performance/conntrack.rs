@@ -44,7 +44,7 @@ pub(crate) fn measure_million(samples: &mut Samples) {
             flows.reply_to_all();
         }
         let known = rig.counter("connection-opened");
-        let places = ["the active atmd", "a backup", "offloaded flow entries"];
+        let places = ["the active atmd", "a backup", "the kernel's bindings"];
         for (place, (after, before)) in places.iter().zip(used().iter().zip(before)) {
             samples.add(
                 MEMORY,

@@ -150,7 +150,7 @@ fn transfers_of_known_size_are_counted_on_every_path() {
         });
         let offloaded = check(&cluster, 1, 20_000_000, 10_000_000);
         assert_eq!(offloaded > 0, offload == "auto");
-        // Short connections of a busy tunnel service are forwarded by the kernel's hashing maps.
+        // Short connections of a busy tunnel service are opened by the kernel.
         println!("offloaded: {}", check(&cluster, 1500, 100, 3000));
 
         let (traffic, status) = (counted(&cluster), cluster.status("atm1"));

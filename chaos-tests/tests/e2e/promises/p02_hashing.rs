@@ -159,7 +159,7 @@ fn no_connection_is_lost_in_the_kernel(networks: usize, method: &str) {
         let edited = cluster.fallible().edit(&cluster.active().0, change);
         assert_eq!(edited.unwrap().code, Some(0));
         open_more();
-        was_full |= cluster.counter_total("offload-full") > 0;
+        was_full |= cluster.counter_total("send-offload-full") > 0;
         let absence = Absence::Drained;
         let fault = Fault::Operation(OperationFault::ServerOut { server, absence });
         let drain = cluster.begin(fault, Target::AllAtms);

@@ -26,7 +26,7 @@ slow_tests! {
         is_taken_out_and_returns(&[Method::Direct, Method::Tunnel], true);
 }
 
-/// The kernel forwards a busy service's SYNs, except those that must be rescheduled (ADR-0034).
+/// The kernel forwards a busy service's SYNs, except those that must be rescheduled (ADR-0065).
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_server_of_a_busy_service_is_taken_out_and_returns() {

@@ -118,7 +118,7 @@ impl Connection {
 
     /// Returns whether a connection on its hashed server was reset within the last `waited`, the
     /// time that a segment spent in the socket. The fast path's report of the RST may have
-    /// overtaken that segment (ADR-0034).
+    /// overtaken that segment (ADR-0065).
     #[inline]
     pub(crate) fn was_reset_since(&self, waited: Duration, now: Instant) -> bool {
         self.state == FlowState::Reset

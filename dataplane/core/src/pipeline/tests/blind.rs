@@ -67,8 +67,8 @@ impl Target {
         numbered(tcp(1, self.port, flags, data), 4, sequence)
     }
 
-    /// Sends a segment from the client's address and port. If the kernel has a flow entry for it,
-    /// the forwarder sees nothing but the entry's time of last use.
+    /// Sends a segment from the client's address and port. If the kernel has a quiet binding for it,
+    /// the forwarder sees nothing but the binding's time of last use.
     fn send(&mut self, flags: u8, sequence: u32, data: &[u8]) {
         let frame = self.segment(flags, sequence, data).frame(ROUTER, ATM);
         let rig = &mut self.rig;

@@ -31,7 +31,7 @@ pub(super) struct Capture {
     /// Set by tests that send corrupted packets. These are forwarded unchanged, so they are kept
     /// out of the file.
     pub(super) damaged: bool,
-    /// The time that [`Sink::last_use`] reports for every flow entry.
+    /// The time that [`Sink::last_use`] reports for every binding.
     pub(super) last_use: Option<Instant>,
 }
 

@@ -29,7 +29,7 @@ fn an_address_moves_with_its_connections_and_leaves_the_others_alone() {
         "only the other VIP's SYN is released"
     );
     assert_eq!(cluster.users(8), None);
-    // The oracle fails the test if a flow entry remains in the kernel.
+    // The oracle fails the test if the kernel still forwards.
     assert_eq!(
         cluster.receive(0, &segment(7, ACK)),
         drop(DropReason::NotActive)
