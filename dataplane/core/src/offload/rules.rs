@@ -121,10 +121,12 @@ impl Rules {
         let own = (key.service, network, 0)..=(key.service, last, u16::MAX);
         let entries = &mut self.cache.entries;
         let wrong = entries.extract_if(own, |_, (_, rule)| Some(ServerId(rule.target)) != server);
-        wrong
-            .map(|(_, (clients, _))| maps.set_rule(&clients, None))
-            .count()
-            > 0
+        let mut had_any = false;
+        for (_, (clients, _)) in wrong {
+            maps.set_rule(&clients, None);
+            had_any = true;
+        }
+        had_any
     }
 
     /// Returns the number of a service's table of slots, and writes it if the kernel lacks it.
