@@ -27,7 +27,7 @@ impl Services {
     pub(crate) fn start(lab: &Lab) -> Self {
         let cpus = thread::available_parallelism().unwrap().get();
         let mut listeners = Vec::new();
-        let hosts = lab.hosts().iter();
+        let hosts = lab.hosts().into_iter();
         for host in hosts.filter(|it| it.is_server() || it.name() == NFTABLES.server) {
             for port in SINK..=GREET {
                 let listener = host.in_netns(|| TcpListener::bind(("0.0.0.0", port)));
