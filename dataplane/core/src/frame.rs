@@ -1,12 +1,15 @@
 //! A received Ethernet frame and its checksum and segmentation offload metadata.
 
+use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use dataplane_wire::ethernet::Ethernet;
+use dataplane_wire::ip::Ip;
+use model::Instant;
 use model::planted::{self, Bug};
 
-use crate::IfaceId;
 use crate::link::L2Peer;
+use crate::{DropReason, IfaceId};
 
 /// A frame for a VIP is dropped if it waited longer than this in the socket.
 ///
@@ -95,6 +98,40 @@ impl FrameInfo {
             mac: self.link.source,
             iface: self.iface,
         }
+    }
+}
+
+/// An IP packet on its way through the forwarder.
+pub(crate) struct Packet<'a> {
+    ip: Ip<&'a mut [u8]>,
+    pub(crate) frame: FrameInfo,
+    /// The time at which it is handled.
+    pub(crate) now: Instant,
+}
+
+impl<'a> Packet<'a> {
+    #[inline(always)]
+    pub(crate) fn parse(
+        bytes: &'a mut [u8],
+        frame: FrameInfo,
+        now: Instant,
+    ) -> Result<Self, DropReason> {
+        let ip = Ip::parse_mut(bytes).map_err(DropReason::Malformed)?;
+        Ok(Self { ip, frame, now })
+    }
+}
+
+impl<'a> Deref for Packet<'a> {
+    type Target = Ip<&'a mut [u8]>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.ip
+    }
+}
+
+impl DerefMut for Packet<'_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.ip
     }
 }
 

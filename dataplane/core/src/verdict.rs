@@ -3,6 +3,9 @@
 
 use crate::Malformed;
 
+/// What a stage of the pipeline has made of a packet.
+pub(crate) type Outcome = Result<Verdict, DropReason>;
+
 /// The outcome for one received frame.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

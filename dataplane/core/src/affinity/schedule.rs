@@ -19,13 +19,22 @@ pub(super) fn pick_server(
     flow: Flow,
     now: Instant,
 ) -> Result<ServerId, DropReason> {
+    let by_hash = cx.note_first_packet(flow, now)?.by_hash;
+    pick_by(cx, flow, by_hash, now)
+}
+
+/// Like [`pick_server`], for a first packet that has been counted.
+pub(super) fn pick_by(
+    cx: &mut Context<'_>,
+    flow: Flow,
+    by_hash: bool,
+    now: Instant,
+) -> Result<ServerId, DropReason> {
     let (table, connections) = (&mut cx.routing.table, &cx.flows.connections);
     let service = table.service_mut_of(flow.service())?;
     service.end_ejections(now);
-    let is_log_slow = connections.backlog.is_log_slow(now);
-    service.hashing.note_first_packet(is_log_slow, now);
     if planted::is(Bug::HashingIgnoresNext)
-        && service.hashing.is_hashing()
+        && by_hash
         && let Some(hashed_server) = service.hashing.current(flow)
     {
         return Ok(hashed_server);
@@ -37,7 +46,7 @@ pub(super) fn pick_server(
     }
     let (client, port) = (flow.client(), flow.port());
     let load = |server| connections.loads.live(flow.service(), server);
-    let picked = service.pick((client, port), load, now)?;
+    let picked = service.pick(((client, port), by_hash), load, now)?;
     // Avoid connecting a server to itself through the VIP: a mail server would report a loop.
     let is_itself = table.server(picked)?.address == client;
     let is_taken = nat::is_taken(table, connections, flow, picked, now)
@@ -46,7 +55,7 @@ pub(super) fn pick_server(
         return Ok(picked);
     }
     let service = table.service_mut_of(flow.service())?;
-    let another = service.picker().pick_another(picked, client, port);
+    let another = service.picker(by_hash).pick_another(picked, client, port);
     let another = another.filter(|server| service.takes(*server));
     Ok(another.unwrap_or(picked))
 }

@@ -64,7 +64,7 @@ pub(crate) use sync::{SyncEvent, SyncState};
 use wheel::ExpiryQueue;
 
 use crate::flow::{Flow, ReverseKey};
-use crate::frame::FrameInfo;
+use crate::frame::{FrameInfo, Packet};
 use crate::hashing::ConfigMap;
 use crate::transport::SegmentKind;
 use crate::{DropReason, FiveTuple, HashSeed, Limits};
@@ -242,43 +242,30 @@ impl Connections {
         (flow, binding): (Flow, Binding),
         protocol: Protocol,
         record: SyncState,
-        held: Option<(&[u8], &FrameInfo)>,
+        held: Option<&Packet<'_>>,
         now: Instant,
     ) -> Result<u32, DropReason> {
         let state = held.map_or(FlowState::first(protocol), |_| FlowState::Pending);
         let id = self.insert(flow, protocol, binding, state, record, now);
-        if let Some((packet, frame)) = held {
-            let held = self.hold(id, packet, frame);
-            held.inspect_err(|_| self.remove(id))?;
+        if let Some(packet) = held {
+            self.hold(id, packet).inspect_err(|_| self.remove(id))?;
         }
         Ok(id)
     }
 
     /// Makes an entry pending again, and holds the first packet of the connection that reuses it.
-    pub(crate) fn reopen_held(
-        &mut self,
-        id: u32,
-        (packet, frame): (&[u8], &FrameInfo),
-        now: Instant,
-    ) -> Result<(), DropReason> {
-        self.hold(id, packet, frame)?;
+    pub(crate) fn reopen_held(&mut self, id: u32, packet: &Packet<'_>) -> Result<(), DropReason> {
+        self.hold(id, packet)?;
         self.sync(id, SyncEvent::OpenRequested);
-        self.set_state(id, FlowState::Pending, now);
+        self.set_state(id, FlowState::Pending, packet.now);
         Ok(())
     }
 
     /// Holds another packet of a pending connection.
-    pub(crate) fn hold(
-        &mut self,
-        id: u32,
-        packet: &[u8],
-        frame: &FrameInfo,
-    ) -> Result<(), DropReason> {
-        let entry = &mut self.entries[id];
-        entry.held = Some(
-            self.held
-                .put((id, entry.flow.service()), entry.held, packet, frame)?,
-        );
+    pub(crate) fn hold(&mut self, id: u32, packet: &Packet<'_>) -> Result<(), DropReason> {
+        let (entry, bytes) = (&mut self.entries[id], packet.bytes());
+        let owner = (id, entry.flow.service());
+        entry.held = Some(self.held.put(owner, entry.held, bytes, &packet.frame)?);
         Ok(())
     }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::ethernet::{self, Ethernet};
-use dataplane_wire::ip::Ip;
 use dataplane_wire::{ipv4, ipv6, nd, ping};
 use model::Instant;
 use model::connections::ConnectionKey;
@@ -25,7 +24,7 @@ use crate::affinity::handover::Accounts;
 use crate::announce::{Announcer, Context};
 use crate::conntrack::{Change, Load, Progress};
 use crate::flow::{Direction, Flow};
-use crate::frame::FrameInfo;
+use crate::frame::{FrameInfo, Packet};
 use crate::gate::Resolving;
 use crate::neighbour::ifaces::Nic;
 use crate::offload::Offloader;
@@ -295,8 +294,8 @@ impl Forwarder {
         }
         if to_us
             && pipeline.routing.table.may_be_reverse(source, packet)
-            && let Ok(mut packet) = Ip::parse_mut(packet)
-            && let Some(result) = pipeline.handle_reverse(frame, &mut packet, now, out)
+            && let Ok(mut packet) = Packet::parse(packet, frame, now)
+            && let Some(result) = pipeline.handle_reverse(&mut packet, out)
         {
             self.direction = Direction::ToClient;
             return result.unwrap_or_else(Verdict::Drop);
@@ -342,11 +341,7 @@ impl Forwarder {
         let role = destination.map_or(Ok(()), |vip| pipeline.gate.check_role(table, vip, now));
         let decided = match role.and_then(|()| pipeline.gate.permit(now, out)) {
             Ok(mut permit) => pipeline.handle_vip_packet(frame, packet, now, &mut permit),
-            Err(fenced) => {
-                pipeline
-                    .relay
-                    .relay_vip_frame(&pipeline.routing, frame, packet, fenced, now, out)
-            }
+            Err(fenced) => pipeline.relay_vip_frame(frame, packet, fenced, now, out),
         };
         decided.unwrap_or_else(Verdict::Drop)
     }

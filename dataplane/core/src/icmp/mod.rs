@@ -5,25 +5,24 @@ pub(crate) mod reset;
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::ops::Deref;
 use std::time::Duration;
 
 use conf::Protocol;
 use dataplane_wire::icmp::Icmp;
 use dataplane_wire::ip::Ip;
 use dataplane_wire::ipv6;
-use model::Instant;
 
 use crate::flow::Flow;
 use crate::fragments::DatagramKey;
 use crate::fragments::part::FragmentInfo;
-use crate::frame::FrameInfo;
+use crate::frame::Packet;
 use crate::gate::TxPermit;
 use crate::limiter::SenderLimiter;
 use crate::link::L2Hop;
 use crate::rewrite;
 use crate::routing::Routing;
 use crate::transport::Segment;
+use crate::verdict::Outcome;
 use crate::{DropReason, Sink, Verdict};
 use reply::IcmpError;
 
@@ -62,14 +61,12 @@ impl IcmpResponder {
     pub(crate) fn echo<S: Sink>(
         &mut self,
         routing: &mut Routing,
-        packet: &mut Ip<&mut [u8]>,
-        frame: FrameInfo,
-        now: Instant,
+        packet: &mut Packet<'_>,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        rewrite::finish(packet, frame.offload)?;
-        let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
-        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+    ) -> Outcome {
+        let offload = packet.frame.offload;
+        rewrite::finish(packet, offload)?;
+        let hop = routing.reply_hop(packet)?;
         reply::echo(packet, hop, &mut self.identification, permit);
         Ok(Verdict::Replied)
     }
@@ -81,12 +78,10 @@ impl IcmpResponder {
     pub(crate) fn echo_fragment<S: Sink>(
         &mut self,
         routing: &mut Routing,
-        packet: &mut Ip<&mut [u8]>,
+        packet: &mut Packet<'_>,
         (key, part): (DatagramKey, FragmentInfo),
-        frame: FrameInfo,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
         let offset = usize::from(part.offset) * 8;
         let known = self.echoes.iter().position(|it| *it == (key, offset));
         let is_expected = match offset {
@@ -101,8 +96,7 @@ impl IcmpResponder {
             self.echoes.truncate(ECHOES_MAX - 1);
             self.echoes.push_front((key, offset + part.len));
         }
-        let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
-        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+        let hop = routing.reply_hop(packet)?;
         reply::echo_fragment(packet, (key, part), hop, permit);
         Ok(Verdict::Replied)
     }
@@ -111,13 +105,10 @@ impl IcmpResponder {
     pub(crate) fn reset<S: Sink>(
         &mut self,
         routing: &mut Routing,
-        packet: &Ip<&mut [u8]>,
-        frame: FrameInfo,
-        now: Instant,
+        packet: &Packet<'_>,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
-        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+    ) -> Outcome {
+        let hop = routing.reply_hop(packet)?;
         reset::reset(packet, hop, &mut self.identification, permit)
             .map_err(DropReason::Malformed)?;
         Ok(Verdict::Reset)
@@ -129,14 +120,11 @@ impl IcmpResponder {
     pub(crate) fn challenge<S: Sink>(
         &mut self,
         routing: &mut Routing,
-        packet: &Ip<&mut [u8]>,
+        packet: &Packet<'_>,
         number: u32,
-        frame: FrameInfo,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
-        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+    ) -> Outcome {
+        let hop = routing.reply_hop(packet)?;
         reset::challenge(packet, number, hop, &mut self.identification, permit)
             .map_err(DropReason::Malformed)?;
         Ok(Verdict::Challenge)
@@ -172,20 +160,17 @@ impl IcmpResponder {
 
     /// Rejects a packet as a host would, with an RST (RFC 9293 §3.10.7.1) or with port unreachable
     /// (RFC 1122 §4.1.3.1). Returns whether a reply was sent.
-    pub(crate) fn refuse<B: Deref<Target = [u8]>, S: Sink>(
+    pub(crate) fn refuse<S: Sink>(
         &mut self,
         routing: &mut Routing,
-        packet: &Ip<B>,
+        packet: &Packet<'_>,
         segment: &Segment,
-        frame: FrameInfo,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
-        if segment.resets() || !self.refusal_limit.take(packet.source(), now) {
+        if segment.resets() || !self.refusal_limit.take(packet.source(), packet.now) {
             return false;
         }
-        let Some(hop) = routing.reply_hop((packet.destination(), packet.source()), frame, now)
-        else {
+        let Ok(hop) = routing.reply_hop(packet) else {
             return false;
         };
         let identification = &mut self.identification;
@@ -202,27 +187,18 @@ impl IcmpResponder {
     /// Reports the path MTU to a sender. As in Linux, this is not rate-limited: a connection hangs
     /// without the message, and forged packets could use up any limit. The message is about as
     /// large as the smallest packet that causes it, so there is no amplification.
-    pub(crate) fn send_too_big<B: Deref<Target = [u8]>, S: Sink>(
+    pub(crate) fn send_too_big<S: Sink>(
         &mut self,
         routing: &mut Routing,
-        packet: &Ip<B>,
+        packet: &Packet<'_>,
         mtu: u16,
-        frame: FrameInfo,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
         // IPv6 hosts ignore an MTU below 1280 (RFC 8200 §5).
-        if matches!(packet, Ip::V6(_)) && mtu < ipv6::MTU_MIN {
+        if packet.source().is_ipv6() && mtu < ipv6::MTU_MIN {
             return Err(DropReason::PathTooNarrow);
         }
-        if self.send_error(
-            routing,
-            packet,
-            IcmpError::TooBig { mtu },
-            frame,
-            now,
-            permit,
-        ) {
+        if self.send_error(routing, packet, IcmpError::TooBig { mtu }, permit) {
             Ok(Verdict::FragmentationNeeded)
         } else {
             Err(DropReason::PathTooNarrow)
@@ -230,18 +206,16 @@ impl IcmpResponder {
     }
 
     /// Sends an ICMP time-exceeded error for a NAT packet whose TTL or hop limit has expired.
-    pub(crate) fn send_time_exceeded<B: Deref<Target = [u8]>, S: Sink>(
+    pub(crate) fn send_time_exceeded<S: Sink>(
         &mut self,
         routing: &mut Routing,
-        packet: &Ip<B>,
-        frame: FrameInfo,
-        now: Instant,
+        packet: &Packet<'_>,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        if !self.icmp_limit.take(packet.source(), now) {
+    ) -> Outcome {
+        if !self.icmp_limit.take(packet.source(), packet.now) {
             return Err(DropReason::IcmpLimited);
         }
-        if self.send_error(routing, packet, IcmpError::TimeExceeded, frame, now, permit) {
+        if self.send_error(routing, packet, IcmpError::TimeExceeded, permit) {
             Ok(Verdict::TimeExceeded)
         } else {
             Err(DropReason::TtlExpired)
@@ -253,13 +227,11 @@ impl IcmpResponder {
     /// The error's source address is the packet's destination, if that is a VIP or a full NAT
     /// address. Otherwise it is the servers' gateway address, as for a router (RFC 1812 §4.3.2.4).
     /// Returns `false` if there is no gateway, or if the sender is unreachable.
-    fn send_error<B: Deref<Target = [u8]>, S: Sink>(
+    fn send_error<S: Sink>(
         &mut self,
         routing: &mut Routing,
-        packet: &Ip<B>,
+        packet: &Packet<'_>,
         problem: IcmpError,
-        frame: FrameInfo,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
         let to = packet.destination();
@@ -269,8 +241,7 @@ impl IcmpResponder {
             routing.table.gateway_of(to)
         };
         let Some(source) = source else { return false };
-        let Some(hop) = routing.reply_hop((packet.destination(), packet.source()), frame, now)
-        else {
+        let Ok(hop) = routing.reply_hop(packet) else {
             return false;
         };
         let identification = &mut self.identification;

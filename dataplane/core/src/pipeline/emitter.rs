@@ -4,12 +4,13 @@ use dataplane_wire::icmp::Quote;
 use dataplane_wire::ip::Ip;
 
 use super::FlowLabels;
-use crate::frame::FrameInfo;
+use crate::frame::Packet;
 use crate::gate::TxPermit;
 use crate::nat::translate::{self, Translation};
 use crate::rewrite::{self, PlanError, SendPlan};
 use crate::routing::Path;
-use crate::{Counters, DropReason, Offload, Sink, Verdict};
+use crate::verdict::Outcome;
+use crate::{Counters, DropReason, Offload, Sink};
 
 /// The size of the IP and TCP headers, which the MSS excludes (RFC 9293 §3.7.1).
 const V4_HEADERS: u16 = 40;
@@ -77,14 +78,14 @@ impl Emitter {
     pub(super) fn send_error<S: Sink>(
         &mut self,
         quote: &Quote,
-        packet: &mut Ip<&mut [u8]>,
-        frame: FrameInfo,
+        packet: &mut Packet<'_>,
         egress: rewrite::Egress,
         translation: Option<(Translation, Translation)>,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        let plan = rewrite::plan(packet, frame.offload, &egress).map_err(PlanError::reason)?;
-        rewrite::finish(packet, frame.offload)?;
+    ) -> Outcome {
+        let offload = packet.frame.offload;
+        let plan = rewrite::plan(packet, offload, &egress).map_err(PlanError::reason)?;
+        rewrite::finish(packet, offload)?;
         if let Some((outer, inner)) = translation {
             if !translate::decrement_ttl(packet) {
                 return Err(DropReason::TtlExpired);
@@ -115,7 +116,7 @@ impl Emitter {
         packet: &mut Ip<&mut [u8]>,
         path: &Path,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
         let offload = Offload::default();
         // Send no ICMP error if this fragment is too big: the first fragment already triggered one.
         let plan = rewrite::plan(packet, offload, &path.egress).map_err(PlanError::reason)?;

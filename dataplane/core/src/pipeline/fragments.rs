@@ -2,45 +2,40 @@
 //! path.
 
 use dataplane_wire::icmp;
-use dataplane_wire::ip::Ip;
-use model::Instant;
 
 use super::Pipeline;
 use crate::fragments::part::{FragmentInfo, FragmentKind};
 use crate::fragments::{DatagramKey, LaterFragment};
-use crate::frame::FrameInfo;
+use crate::frame::Packet;
 use crate::gate::TxPermit;
 use crate::routing::Path;
 use crate::tracker::FragmentTarget;
 use crate::transport::Segment;
+use crate::verdict::Outcome;
 use crate::{DropReason, Sink, Verdict};
 
 impl Pipeline {
     pub(super) fn handle_fragment<S: Sink>(
         &mut self,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
+        packet: &mut Packet<'_>,
         (key, part): (DatagramKey, FragmentInfo),
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
+        let (from, to) = (packet.source(), packet.destination());
         match part.place().map_err(|_suspect| DropReason::Fragment)? {
             // An ICMP error is never so large that it needs fragments (RFC 1812 §4.3.2.3).
             _ if packet.protocol() == icmp::protocol(packet) => {
-                if self
-                    .routing
-                    .is_foreign_gateway(packet.destination(), frame.iface)
-                {
+                if self.is_for_foreign_gateway(packet) {
                     return Err(DropReason::UnsupportedIcmp);
                 }
                 let routing = &mut self.routing;
                 self.icmp
-                    .echo_fragment(routing, packet, (key, part), frame, now, permit)
+                    .echo_fragment(routing, packet, (key, part), permit)
             }
             FragmentKind::Whole | FragmentKind::First => {
                 let segment = Segment::parse(packet)?;
                 let flow = self.packet_flow(packet, &segment)?;
-                let verdict = self.handle_segment(frame, packet, &segment, now, permit)?;
+                let verdict = self.handle_segment(packet, &segment, permit)?;
                 let waits = verdict == Verdict::Held;
                 if waits || matches!(verdict, Verdict::Transmit | Verdict::Deliver) {
                     let service = self.routing.table.service_of(flow.service())?;
@@ -48,17 +43,12 @@ impl Pipeline {
                     let server = self.labels.server;
                     let server = server.filter(|_| service.per_packet || is_untracked);
                     let decision = FragmentTarget { flow, server };
-                    let early = self.flows.fragments.first(key, decision, waits, now);
+                    let early = self.flows.fragments.first(key, decision, waits, packet.now);
                     if !early.is_empty() {
                         let path = self.fragment_path(decision);
                         let labels = self.flows.flow_labels(flow);
-                        self.emitter.send_fragments(
-                            &mut self.counters,
-                            early,
-                            labels,
-                            path,
-                            permit,
-                        );
+                        let (emitter, counters) = (&mut self.emitter, &mut self.counters);
+                        emitter.send_fragments(counters, early, labels, path, permit);
                     }
                 }
                 Ok(verdict)
@@ -67,27 +57,25 @@ impl Pipeline {
             // one.
             FragmentKind::Later
                 if !self.routing.table.has_snat_servers()
-                    && self.routing.is_spoofed_client(
-                        packet.source(),
-                        packet.destination(),
-                        frame,
-                    ) =>
+                    && self.routing.is_spoofed_client(from, to, packet.frame) =>
             {
                 Err(DropReason::Martian)
             }
-            FragmentKind::Later => match self.flows.fragments.later(key, packet.bytes(), now) {
-                LaterFragment::Follow(decision) => {
-                    self.labels.service = Some(decision.flow.service());
-                    let path = self.fragment_path(decision)?;
-                    self.emitter.send_later_fragment(packet, &path, permit)
+            FragmentKind::Later => {
+                match self.flows.fragments.later(key, packet.bytes(), packet.now) {
+                    LaterFragment::Follow(decision) => {
+                        self.labels.service = Some(decision.flow.service());
+                        let path = self.fragment_path(decision)?;
+                        self.emitter.send_later_fragment(packet, &path, permit)
+                    }
+                    LaterFragment::Held => {
+                        let (affinity, cx) = &mut self.split();
+                        affinity.ecmp.unmatched.note(cx, key, packet.now);
+                        Ok(Verdict::Held)
+                    }
+                    LaterFragment::Full(_bound) => Err(DropReason::FragmentFull),
                 }
-                LaterFragment::Held => {
-                    let (affinity, cx) = &mut self.split();
-                    affinity.ecmp.unmatched.note(cx, key, now);
-                    Ok(Verdict::Held)
-                }
-                LaterFragment::Full(_bound) => Err(DropReason::FragmentFull),
-            },
+            }
         }
     }
 

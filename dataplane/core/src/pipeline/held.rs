@@ -1,13 +1,12 @@
 //! Sends or drops the packets that waited for their connection's sync record, and counts them.
 
-use dataplane_wire::ip::Ip;
 use model::Instant;
 
 use super::emitter::Emitter;
 use super::{FlowLabels, Pipeline};
 use crate::affinity::Resolution;
 use crate::flow::Flow;
-use crate::frame::FrameInfo;
+use crate::frame::{FrameInfo, Packet};
 use crate::gate::TxPermit;
 use crate::routing::{Path, Routing};
 use crate::tracker::FlowTracker;
@@ -63,10 +62,10 @@ impl Pipeline {
             server: None,
         };
         self.counters.count_held_dropped(reason, self.labels);
-        if let Ok(packet) = Ip::parse_mut(&mut bytes)
+        if let Ok(packet) = Packet::parse(&mut bytes, frame, now)
             && let Ok(segment) = Segment::parse(&packet)
         {
-            self.refuse_sender(&packet, &segment, frame, now, permit);
+            self.refuse_sender(&packet, &segment, permit);
         }
     }
 }

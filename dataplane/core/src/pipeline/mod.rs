@@ -21,10 +21,7 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
-use std::ops::Deref;
-
 use dataplane_wire::icmp::{self, Icmp, Quote};
-use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
 use model::ids::ServerId;
@@ -32,20 +29,19 @@ use model::ids::ServerId;
 use crate::affinity::{Affinity, ecmp, schedule};
 use crate::flow::{Direction, Flow};
 use crate::fragments::part::FragmentInfo;
-use crate::frame::{FrameInfo, is_stale};
+use crate::frame::{FrameInfo, Packet, is_stale};
 use crate::gate::{Gate, TxPermit};
 use crate::icmp::IcmpResponder;
+use crate::limiter::Limiter;
 use crate::rewrite::{self, PlanError};
 use crate::routing::{Path, Routing};
 use crate::tracker::FlowTracker;
 use crate::tracker::context::Context;
 use crate::transport::{Segment, protocol};
-use crate::{
-    Counters, DropReason, Event, FlowLabels, Gso, HashSeed, Interface, Limits, Sink, Verdict,
-};
+use crate::verdict::Outcome;
+use crate::{Counters, DropReason, Event, FlowLabels, Gso, HashSeed, Interface, Limits, Sink};
 use emitter::{Emitter, Piece};
 use probes::Probes;
-use relay::Relay;
 
 /// Forwards the packets of connections, in both directions.
 #[derive(Debug)]
@@ -56,7 +52,7 @@ pub(crate) struct Pipeline {
     pub(crate) affinity: Affinity,
     icmp: IcmpResponder,
     probes: Probes,
-    pub(crate) relay: Relay,
+    relay_limit: Limiter,
     pub(crate) reset_scan: Option<resets::ResetScan>,
     pub(crate) emitter: Emitter,
     pub(crate) labels: FlowLabels,
@@ -72,7 +68,7 @@ impl Pipeline {
             affinity: Affinity::new(),
             icmp: IcmpResponder::new(),
             probes: Probes::new(),
-            relay: Relay::new(),
+            relay_limit: Limiter::new(relay::INTERVAL, relay::BURST),
             reset_scan: None,
             emitter: Emitter::default(),
             labels: FlowLabels::default(),
@@ -108,26 +104,23 @@ impl Pipeline {
         packet: &mut [u8],
         now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
         }
         if frame.link.destination.is_group() {
             return Err(DropReason::LinkBroadcast);
         }
-        let mut packet = Ip::parse_mut(packet);
-        let packet = packet
-            .as_mut()
-            .map_err(|malformed| DropReason::Malformed(*malformed))?;
+        let packet = &mut Packet::parse(packet, frame, now)?;
         self.routing.check_sender(packet)?;
         if let Some(part) = FragmentInfo::locate(packet) {
-            let verdict = self.handle_fragment(frame, packet, part, now, permit);
+            let verdict = self.handle_fragment(packet, part, permit);
             self.flows.count_lost_fragments(&mut self.counters);
             return verdict;
         }
         if packet.protocol() != icmp::protocol(packet) {
             let segment = Segment::parse(packet)?;
-            let decided = self.handle_segment(frame, packet, &segment, now, permit);
+            let decided = self.handle_segment(packet, &segment, permit);
             if let Err(
                 DropReason::NoService
                 | DropReason::NoServer
@@ -136,22 +129,16 @@ impl Pipeline {
                 | DropReason::NatCollision,
             ) = decided
             {
-                self.refuse_sender(packet, &segment, frame, now, permit);
+                self.refuse_sender(packet, &segment, permit);
             }
             return decided;
         }
         match Icmp::parse(packet).map_err(DropReason::Malformed)? {
-            Icmp::EchoRequest
-                if self
-                    .routing
-                    .is_foreign_gateway(packet.destination(), frame.iface) =>
-            {
+            Icmp::EchoRequest if self.is_for_foreign_gateway(packet) => {
                 Err(DropReason::UnsupportedIcmp)
             }
-            Icmp::EchoRequest => self
-                .icmp
-                .echo(&mut self.routing, packet, frame, now, permit),
-            Icmp::Error(quote) => self.forward_icmp_error(&quote, packet, frame, now, permit),
+            Icmp::EchoRequest => self.icmp.echo(&mut self.routing, packet, permit),
+            Icmp::Error(quote) => self.forward_icmp_error(&quote, packet, permit),
             Icmp::Other => Err(DropReason::UnsupportedIcmp),
         }
     }
@@ -160,11 +147,9 @@ impl Pipeline {
     fn forward_icmp_error<S: Sink>(
         &mut self,
         quote: &Quote,
-        packet: &mut Ip<&mut [u8]>,
-        frame: FrameInfo,
-        now: Instant,
+        packet: &mut Packet<'_>,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
         if quote.source != packet.destination() {
             return Err(DropReason::UnsupportedIcmp);
         }
@@ -181,7 +166,7 @@ impl Pipeline {
             Some(id) => self.flows.connections[id].usable_binding()?,
             None => {
                 let hashed_server =
-                    schedule::hashed_server_of_unknown(&self.routing.table, flow, now);
+                    schedule::hashed_server_of_unknown(&self.routing.table, flow, packet.now);
                 hashed_server.ok_or(DropReason::NoConnection)?.into()
             }
         };
@@ -190,7 +175,7 @@ impl Pipeline {
             .translation
             .map(|to| (to.without_source(), to.reversed()));
         self.emitter
-            .send_error(quote, packet, frame, path.egress, translation, permit)
+            .send_error(quote, packet, path.egress, translation, permit)
     }
 
     /// Like [`Context::adopt`], but uses the quota of the connection's policy.
@@ -213,34 +198,28 @@ impl Pipeline {
 
     /// Rejects a dropped packet with a TCP reset or an ICMP error, unless `reject=silent` applies.
     #[cold]
-    fn refuse_sender<B: Deref<Target = [u8]>, S: Sink>(
+    fn refuse_sender<S: Sink>(
         &mut self,
-        packet: &Ip<B>,
+        packet: &Packet<'_>,
         segment: &Segment,
-        frame: FrameInfo,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
-        let silent = match self.labels.service {
-            Some(service) => self
-                .routing
-                .table
-                .service_of(service)
-                .is_ok_and(|service| service.silent),
-            None => self.routing.table.is_silent(packet.destination()),
+        let table = &self.routing.table;
+        let is_silent = match self.labels.service {
+            Some(service) => table.service_of(service).is_ok_and(|it| it.silent),
+            None => table.is_silent(packet.destination()),
         };
-        let silent = silent
-            || self
-                .routing
-                .is_foreign_gateway(packet.destination(), frame.iface);
-        let routing = &mut self.routing;
-        if !silent
-            && self
-                .icmp
-                .refuse(routing, packet, segment, frame, now, permit)
+        if !is_silent
+            && !self.is_for_foreign_gateway(packet)
+            && self.icmp.refuse(&mut self.routing, packet, segment, permit)
         {
             self.counters.count_event(Event::RefusalSent);
         }
+    }
+
+    fn is_for_foreign_gateway(&self, packet: &Packet<'_>) -> bool {
+        let (to, iface) = (packet.destination(), packet.frame.iface);
+        self.routing.is_foreign_gateway(to, iface)
     }
 
     /// Returns the path from a connection's client to its server, and labels the frame with that
@@ -253,38 +232,48 @@ impl Pipeline {
 
     /// Offers a connection to the kernel's fast path, after one of its packets.
     #[inline(always)]
-    fn offer(&mut self, id: u32, direction: Direction, frame: FrameInfo, packet: &Ip<&mut [u8]>) {
-        let fits = !packet.is_fragment() && !matches!(frame.offload.gso, Gso::Udp { .. });
+    fn offer(&mut self, id: u32, direction: Direction, packet: &Packet<'_>) {
+        let fits = !packet.is_fragment() && !matches!(packet.frame.offload.gso, Gso::Udp { .. });
         self.flows
             .connections
-            .offer(id, direction, frame.iface, fits);
+            .offer(id, direction, packet.frame.iface, fits);
     }
 
     /// Sends a packet along `path`, or returns an ICMP error to its sender if it is too big.
     fn transmit<S: Sink>(
         &mut self,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
+        packet: &mut Packet<'_>,
         path: &Path,
         piece: Piece,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        match rewrite::plan(packet, frame.offload, &path.egress) {
-            Ok(plan) => {
-                self.emitter
-                    .send(packet, plan, frame.offload, path, piece, permit)?;
-                Ok(path.egress.verdict())
-            }
-            Err(PlanError::TooBig) => self.icmp.send_too_big(
-                &mut self.routing,
-                packet,
-                path.egress.mtu,
-                frame,
-                now,
-                permit,
-            ),
-            Err(PlanError::Drop(reason)) => Err(reason),
+    ) -> Outcome {
+        let (offload, egress) = (packet.frame.offload, &path.egress);
+        match rewrite::plan(packet, offload, egress) {
+            Ok(plan) => self
+                .emitter
+                .send(packet, plan, offload, path, piece, permit)?,
+            Err(error) => return self.bounce(packet, error, egress.mtu, permit),
         }
+        Ok(egress.verdict())
+    }
+
+    /// Drops a packet that cannot be sent, and tells its sender if it exceeds `mtu`.
+    fn bounce<S: Sink>(
+        &mut self,
+        packet: &Packet<'_>,
+        error: PlanError,
+        mtu: u16,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Outcome {
+        let routing = &mut self.routing;
+        match error {
+            PlanError::TooBig => self.icmp.send_too_big(routing, packet, mtu, permit),
+            PlanError::Drop(reason) => Err(reason),
+        }
+    }
+
+    fn time_exceeded(&mut self, packet: &Packet<'_>, permit: &mut TxPermit<impl Sink>) -> Outcome {
+        let routing = &mut self.routing;
+        self.icmp.send_time_exceeded(routing, packet, permit)
     }
 }

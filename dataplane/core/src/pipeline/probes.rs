@@ -9,7 +9,6 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use conf::ForwardingMethod;
-use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
 use model::ids::ServerId;
@@ -18,12 +17,13 @@ use super::emitter::Piece;
 use super::{FlowLabels, Pipeline};
 use crate::activity::{PROBE_PORT, ProbeArrival};
 use crate::flow::{Flow, ReverseKey};
-use crate::frame::FrameInfo;
+use crate::frame::Packet;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
 use crate::nat::translate::Translation;
 use crate::routing::Path;
 use crate::transport::Segment;
+use crate::verdict::Outcome;
 use crate::{DropReason, Sink, Verdict, nat};
 
 /// The number of probes that are remembered. An ATM sends at most 100 a second, and a reply takes a
@@ -112,12 +112,11 @@ impl Pipeline {
     pub(super) fn handle_probe<S: Sink>(
         &mut self,
         flow: Flow,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
+        packet: &mut Packet<'_>,
         segment: &Segment,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Verdict {
+        let now = packet.now;
         self.labels = FlowLabels::default();
         if segment.opens && !self.probes.limit.take(now) {
             return Verdict::Probe;
@@ -128,14 +127,14 @@ impl Pipeline {
             let sent = server.ok_or(DropReason::NoServer).and_then(|server| {
                 let probe = self.bind_probe(flow, server, now)?;
                 self.probes.insert(probe);
-                self.send_probe(&probe, frame, packet, now, permit)
+                self.send_probe(&probe, packet, permit)
             });
             self.record_probe(flow, server, sent.err(), now);
         } else if segment.resets()
             && let Some(probe) = self.probes.find(now, |it| it.flow == flow)
         {
             // If this fails, the server's half-open connection expires instead.
-            let _sent = self.send_probe(&probe, frame, packet, now, permit);
+            let _sent = self.send_probe(&probe, packet, permit);
         }
         Verdict::Probe
     }
@@ -145,32 +144,31 @@ impl Pipeline {
     pub(super) fn handle_probe_reply<S: Sink>(
         &mut self,
         reply: ReverseKey,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
-        now: Instant,
+        packet: &mut Packet<'_>,
         out: &mut S,
-    ) -> Option<Result<Verdict, DropReason>> {
+    ) -> Option<Outcome> {
         if reply.peer_port < NAT_PORT_MIN {
             return None;
         }
-        let Probe { flow, server, .. } = self.probes.find(now, |it| it.reply == Some(reply))?;
-        if !self.routing.came_from_server(server, frame) {
+        let Probe { flow, server, .. } =
+            self.probes.find(packet.now, |it| it.reply == Some(reply))?;
+        if !self.routing.came_from_server(server, packet.frame) {
             return None;
         }
-        let permit = self.permit_for((flow, server), frame, now, out);
+        let permit = self.permit_for((flow.service(), server), packet, out);
         self.labels = FlowLabels::default();
         Some(permit.and_then(|mut permit| {
             let vip = self.routing.table.service_of(flow.service())?.vip;
             let path = Path {
                 egress: self
                     .routing
-                    .egress_to_client((vip, flow.client()), false, now)?,
+                    .egress_to_client((vip, flow.client()), false, packet.now)?,
                 translation: Some(Translation {
                     source: Some((vip, flow.vip_port())),
                     destination: Some((flow.client(), flow.port())),
                 }),
             };
-            let _sent = self.transmit(frame, packet, &path, Piece::WithHeader, now, &mut permit)?;
+            let _sent = self.transmit(packet, &path, Piece::WithHeader, &mut permit)?;
             Ok(Verdict::Probe)
         }))
     }
@@ -227,15 +225,13 @@ impl Pipeline {
     fn send_probe<S: Sink>(
         &mut self,
         probe: &Probe,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
-        now: Instant,
+        packet: &mut Packet<'_>,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
         let mut path = self.routing.path(probe.flow, probe.server.into())?;
         if let Some(translation) = &mut path.translation {
             translation.source = probe.source;
         }
-        self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
+        self.transmit(packet, &path, Piece::WithHeader, permit)
     }
 }

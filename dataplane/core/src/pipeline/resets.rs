@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use conf::Protocol;
-use dataplane_wire::ip::Ip;
 use dataplane_wire::tcp::Tcp;
 use model::Instant;
 use model::connections::Binding;
@@ -15,10 +14,11 @@ use model::connections::Binding;
 use super::Pipeline;
 use super::emitter::Piece;
 use crate::flow::Flow;
-use crate::frame::{FrameInfo, Offload};
+use crate::frame::{Offload, Packet};
 use crate::gate::{Resolving, TxPermit};
 use crate::icmp::reset::{BARE_LEN_MAX, bare_reset};
-use crate::{DropReason, Sink, Verdict, rewrite};
+use crate::verdict::Outcome;
+use crate::{DropReason, Sink, rewrite};
 
 /// The number of entries that one step examines. Their questions take about 100 µs.
 const SLICE: usize = 256;
@@ -94,14 +94,10 @@ impl Pipeline {
     pub(super) fn reset_both<S: Sink>(
         &mut self,
         (flow, binding): (Flow, Binding),
-        frame: FrameInfo,
-        packet: &Ip<&mut [u8]>,
-        now: Instant,
+        packet: &Packet<'_>,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
-        let verdict = self
-            .icmp
-            .reset(&mut self.routing, packet, frame, now, permit)?;
+    ) -> Outcome {
+        let verdict = self.icmp.reset(&mut self.routing, packet, permit)?;
         let segment = Tcp::parse(packet.payload()).map_err(DropReason::Malformed)?;
         let ends = (packet.source(), packet.destination());
         let mut buffer = [0; BARE_LEN_MAX];

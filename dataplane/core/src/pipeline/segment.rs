@@ -2,35 +2,33 @@
 //! segment, and emit it.
 
 use std::net::IpAddr;
-use std::ops::Deref;
 
 use conf::Protocol;
-use dataplane_wire::ip::Ip;
-use model::Instant;
 
 use super::Pipeline;
 use super::emitter::Piece;
+use crate::affinity::Decision;
 use crate::affinity::ecmp::records::Wait;
 use crate::affinity::ecmp::{self, Intent};
 use crate::affinity::exclusive::Opening;
 use crate::affinity::exclusive::records::{record_reuse, stick_again};
-use crate::affinity::{Affinity, Decision};
 use crate::conntrack::Connection;
 use crate::flow::{Direction, Flow};
-use crate::frame::FrameInfo;
+use crate::frame::Packet;
 use crate::gate::TxPermit;
 use crate::neighbour::UNRESOLVED;
-use crate::rewrite::{self, PlanError};
+use crate::rewrite;
 use crate::transport::{Segment, SegmentKind};
+use crate::verdict::Outcome;
 use crate::{DropReason, Sink, Verdict};
 
 impl Pipeline {
     /// Returns the flow key of a packet for a VIP, whether or not the connection exists.
     // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
-    pub(super) fn packet_flow<B: Deref<Target = [u8]>>(
+    pub(super) fn packet_flow(
         &mut self,
-        packet: &Ip<B>,
+        packet: &Packet<'_>,
         segment: &Segment,
     ) -> Result<Flow, DropReason> {
         let (vip, port) = (packet.destination(), segment.destination_port);
@@ -41,12 +39,11 @@ impl Pipeline {
 
     pub(super) fn handle_segment<S: Sink>(
         &mut self,
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
+        packet: &mut Packet<'_>,
         segment: &Segment,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
+        let Packet { frame, now, .. } = *packet;
         let flow = self.packet_flow(packet, segment)?;
         // The remote host of an outbound connection may route its replies through any interface.
         let (client, vip) = (packet.source(), packet.destination());
@@ -56,57 +53,46 @@ impl Pipeline {
             return Err(DropReason::Martian);
         }
         if self.is_probe(flow) {
-            return Ok(self.handle_probe(flow, frame, packet, segment, now, permit));
+            return Ok(self.handle_probe(flow, packet, segment, permit));
         }
+        let is_syn = segment.kind == SegmentKind::Syn;
         if self.routing.table.restricts_clients {
-            self.check_allowed(flow, segment.kind == SegmentKind::Syn)?;
+            self.check_allowed(flow, is_syn)?;
         }
         let is_ecmp = self.is_ecmp(flow);
-        let (
-            Affinity {
-                exclusive,
-                ecmp,
-                recorder,
-                ..
-            },
-            cx,
-        ) = &mut self.split();
-        let decision = if is_ecmp {
-            ecmp.decide(cx, recorder, flow, segment, now, permit)
-        } else {
-            exclusive.decide(cx, flow, segment, &frame, now, permit)
+        let (affinity, cx) = &mut self.split();
+        let (ecmp, exclusive) = (&mut affinity.ecmp, &mut affinity.exclusive);
+        let decision = match is_ecmp {
+            true => ecmp.decide(cx, &affinity.recorder, flow, segment, now, permit),
+            false => exclusive.decide(cx, flow, segment, packet, permit),
         };
         let target = match decision.as_ref().map_err(|reason| *reason)? {
             Decision::Forward(target) => target,
-            Decision::Open(new) => {
-                return self.open((flow, new), frame, packet, segment, now, permit);
-            }
+            Decision::Open(new) => return self.open((flow, new), packet, segment, permit),
             &Decision::Request(id, intent) => {
                 let wait = Wait::new(intent, frame, segment, now);
-                let held = ecmp.wait_for_record(cx, (flow, id), wait, packet, now, permit);
+                let held = ecmp.wait_for_record(cx, (flow, id), wait, packet, permit);
                 if held.is_err() && matches!(intent, Intent::Known | Intent::Unknown) {
                     ecmp::postpone_hash_commit(cx, flow, now, permit);
                 }
                 self.labels.server = held?;
                 return Ok(Verdict::Held);
             }
-            &Decision::Hold(id) => return self.hold(id, frame, packet),
+            &Decision::Hold(id) => return self.hold(id, packet),
             Decision::Challenge(None) => return Ok(Verdict::Challenge),
             &Decision::Challenge(Some(number)) => {
-                return self
-                    .icmp
-                    .challenge(&mut self.routing, packet, number, frame, now, permit);
+                let routing = &mut self.routing;
+                return self.icmp.challenge(routing, packet, number, permit);
             }
-            Decision::VerifyCount => return self.verify_count(flow, frame, packet, now, permit),
+            Decision::VerifyCount => return self.verify_count(flow, packet, permit),
             &Decision::OutboundReply(id) => {
-                return self.forward_outbound_reply(id, frame, packet, segment, now, permit);
+                return self.forward_outbound_reply(id, packet, segment, permit);
             }
         };
 
-        let was_open = target
-            .id
-            .is_some_and(|id| self.flows.connections[id].is_open());
+        let mut was_open = false;
         if let Some(id) = target.id {
+            was_open = self.flows.connections[id].is_open();
             // Refresh the connection even if this packet is dropped, because the client is alive.
             self.context().track(id, segment, frame.waited, now);
             let connections = &mut self.flows.connections;
@@ -122,7 +108,7 @@ impl Pipeline {
         let exclusive_id = target.id.filter(|_| !is_ecmp);
         if target.resets {
             self.labels.server = exclusive_id.is_none().then_some(target.binding.server);
-            return self.reset_both((flow, target.binding), frame, packet, now, permit);
+            return self.reset_both((flow, target.binding), packet, permit);
         }
         let path = self.path_to_server(flow, target.binding);
         let path = path.as_ref().map_err(|reason| *reason)?;
@@ -130,18 +116,13 @@ impl Pipeline {
             self.flows.connections.set_local(id);
         }
         if path.translation.is_some() && packet.ttl() <= 1 {
-            return self
-                .icmp
-                .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
+            return self.time_exceeded(packet, permit);
         }
         if let Some(id) = exclusive_id {
-            let (entry, is_syn) = (
-                &self.flows.connections[id],
-                segment.kind == SegmentKind::Syn,
-            );
+            let entry = &self.flows.connections[id];
             if entry.is_starting() || (is_syn && entry.record.is_in_flight()) {
                 let cx = &mut self.context();
-                if record_reuse(cx, id, was_open, frame, packet, now, permit)? {
+                if record_reuse(cx, id, was_open, packet, permit)? {
                     return Ok(Verdict::Held);
                 }
             } else if is_syn {
@@ -149,9 +130,9 @@ impl Pipeline {
             }
         }
         if let Some(id) = target.id.filter(|_| target.may_offload) {
-            self.offer(id, Direction::ToServer, frame, packet);
+            self.offer(id, Direction::ToServer, packet);
         }
-        self.transmit(frame, packet, path, Piece::WithHeader, now, permit)
+        self.transmit(packet, path, Piece::WithHeader, permit)
     }
 
     /// Enforces `allow=`. A client outside the ranges may only continue a connection that has an
@@ -177,21 +158,19 @@ impl Pipeline {
     fn verify_count<S: Sink>(
         &mut self,
         flow: Flow,
-        frame: FrameInfo,
-        packet: &Ip<&mut [u8]>,
-        now: Instant,
+        packet: &Packet<'_>,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
         let routing = &mut self.routing;
-        let routed = routing.reply_hop((packet.destination(), packet.source()), frame, now);
+        let routed = routing.reply_hop(packet).ok();
         // Too few frames can wait for an unresolved neighbour, so these go back as the SYN came.
-        let is_direct = routing.came_directly(frame);
-        let back = is_direct.then(|| routing.ifaces.hop(frame.sender()));
+        let is_direct = routing.came_directly(packet.frame);
+        let back = is_direct.then(|| routing.ifaces.hop(packet.frame.sender()));
         let hop = routed.filter(|it| it.to != UNRESOLVED).or(back);
         let hop = hop.ok_or(DropReason::NoNeighbour)?;
         let (lists, connections) = (&self.flows.socket_lists, &mut self.flows.connections);
-        let is_listed = |entry: &Connection| lists.confirms(&routing.table, entry, now);
-        for (other, number) in connections.next_questions(flow, is_listed, now) {
+        let is_listed = |entry: &Connection| lists.confirms(&routing.table, entry, packet.now);
+        for (other, number) in connections.next_questions(flow, is_listed, packet.now) {
             let ports = (other.vip_port(), other.port());
             self.icmp.ask(packet, ports, number, hop, permit);
         }
@@ -200,16 +179,10 @@ impl Pipeline {
 
     /// Queues a packet behind the first packet of a pending connection.
     #[cold]
-    pub(super) fn hold(
-        &mut self,
-        id: u32,
-        frame: FrameInfo,
-        packet: &Ip<&mut [u8]>,
-    ) -> Result<Verdict, DropReason> {
-        let server = self.flows.connections[id].server();
-        self.labels.server = server;
-        let held = self.flows.connections.hold(id, packet.bytes(), &frame);
-        held.map(|()| Verdict::Held)
+    pub(super) fn hold(&mut self, id: u32, packet: &Packet<'_>) -> Outcome {
+        self.labels.server = self.flows.connections[id].server();
+        self.flows.connections.hold(id, packet)?;
+        Ok(Verdict::Held)
     }
 
     /// Opens a connection, unless its first packet cannot be sent. That is checked first, because a
@@ -218,52 +191,29 @@ impl Pipeline {
     fn open<S: Sink>(
         &mut self,
         (flow, opening): (Flow, &Opening),
-        frame: FrameInfo,
-        packet: &mut Ip<&mut [u8]>,
+        packet: &mut Packet<'_>,
         segment: &Segment,
-        now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Outcome {
         let path = self.path_to_server(flow, opening.binding)?;
-        let plan = match rewrite::plan(packet, frame.offload, &path.egress) {
-            Ok(plan) => plan,
-            Err(PlanError::TooBig) => {
-                return self.icmp.send_too_big(
-                    &mut self.routing,
-                    packet,
-                    path.egress.mtu,
-                    frame,
-                    now,
-                    permit,
-                );
-            }
-            Err(PlanError::Drop(reason)) => return Err(reason),
-        };
-        if path.translation.is_some() && packet.ttl() <= 1 {
-            return self
-                .icmp
-                .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
+        if let Err(error) = rewrite::plan(packet, packet.frame.offload, &path.egress) {
+            return self.bounce(packet, error, path.egress.mtu, permit);
         }
-        let (Affinity { exclusive, .. }, cx) = &mut self.split();
-        let first = (packet.bytes(), &frame);
-        let id = exclusive.open(cx, (flow, opening), segment, first, now, permit)?;
-        if frame.is_local() {
+        if path.translation.is_some() && packet.ttl() <= 1 {
+            return self.time_exceeded(packet, permit);
+        }
+        let (affinity, cx) = &mut self.split();
+        let exclusive = &mut affinity.exclusive;
+        let id = exclusive.open(cx, (flow, opening), segment, packet, permit)?;
+        if packet.frame.is_local() {
             self.flows.connections.set_local(id);
         }
         let sticky = &mut self.flows.connections.sticky;
-        sticky.set(flow, opening.binding.server, false, true, now);
-        if opening.holds {
-            return Ok(Verdict::Held);
+        sticky.set(flow, opening.binding.server, false, true, packet.now);
+        match opening.holds {
+            true => Ok(Verdict::Held),
+            false => self.transmit(packet, &path, Piece::WithHeader, permit),
         }
-        self.emitter.send(
-            packet,
-            plan,
-            frame.offload,
-            &path,
-            Piece::WithHeader,
-            permit,
-        )?;
-        Ok(path.egress.verdict())
     }
 
     /// Returns the flow key for a client and a VIP port, and labels the frame with its service.

@@ -14,7 +14,7 @@ use model::connections::Binding;
 use model::ids::ServerId;
 
 use crate::flow::Flow;
-use crate::frame::FrameInfo;
+use crate::frame::{FrameInfo, Packet};
 use crate::gate;
 use crate::limiter::{Limiter, SenderLimiter};
 use crate::link::{L2Hop, L2Peer};
@@ -245,21 +245,18 @@ impl Routing {
     /// If there is no route, the reply is sent to the packet's previous hop, which requires no
     /// state. Without this fallback, an ATM with only DSR servers would need a route just for path
     /// MTU discovery.
-    pub(crate) fn reply_hop(
-        &mut self,
-        (from, sender): (IpAddr, IpAddr),
-        frame: FrameInfo,
-        now: Instant,
-    ) -> Option<L2Hop> {
+    pub(crate) fn reply_hop(&mut self, packet: &Packet<'_>) -> Result<L2Hop, DropReason> {
+        let (from, sender, frame) = (packet.destination(), packet.source(), packet.frame);
         // A DSR server sends from the VIP, so a route lookup would not find that server.
         let hop = self.hop_to((from, sender), frame.iface);
         let hop = hop.filter(|_| !self.table.is_vip(sender));
         let peer = if frame.is_local() || (hop.is_none() && self.came_directly(frame)) {
             frame.sender()
         } else {
-            self.resolve(sender, hop, now).ok()?
+            self.resolve(sender, hop, packet.now)
+                .or(Err(DropReason::NoNeighbour))?
         };
-        Some(self.ifaces.hop(peer))
+        Ok(self.ifaces.hop(peer))
     }
 
     /// Returns the next hop for a packet from a VIP to a client that has not just sent one.

@@ -54,14 +54,19 @@ pub(crate) struct ServiceHashing {
     by_hash: Picker,
     /// Set if `next` has a server that failed while the log was stalled (ADR-0051).
     is_outdated: bool,
-    /// Set if the most recent new connection was scheduled by hashing over the `next` set.
-    is_hashing: bool,
-    /// Set if the most recent new connection may be forwarded without a sync record.
-    may_skip_record: bool,
     /// The maximum time that a live connection may be idle (ADR-0016).
     longest_silence: Duration,
     activity: Activity,
     pub(crate) hash_commit: HashCommit,
+}
+
+/// How one new connection is scheduled.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scheduling {
+    /// Set if its server comes from the `next` set's table.
+    pub(crate) by_hash: bool,
+    /// Set if it needs no sync record first, provided that it goes to its hashed server.
+    pub(crate) may_skip_record: bool,
 }
 
 /// The observations that carry over from one forwarding table to the next.
@@ -169,8 +174,6 @@ impl ServiceHashing {
             is_auto: service.scheduler == Scheduler::Auto
                 && HashRule::for_set(&agreed.next) == HashRule::AddressAndPort,
             clients: ClientServers::default(),
-            is_hashing: false,
-            may_skip_record: false,
             longest_silence: if is_removed {
                 connection_timeout
             } else if let Some(timeout) = service.idle_timeout {
@@ -258,19 +261,21 @@ impl ServiceHashing {
             .or(Some(since))
     }
 
-    /// Counts a first packet, and decides whether it is scheduled by hash.
-    pub(crate) fn note_first_packet(&mut self, is_log_slow: bool, now: Instant) {
+    /// Counts a first packet, and decides how it is scheduled.
+    pub(crate) fn note_first_packet(&mut self, is_log_slow: bool, now: Instant) -> Scheduling {
         let uses_hashing = !self.agreed.next.is_empty()
             && (self.activity.count_first_packet(now)
                 || !self.is_auto
                 || is_log_slow
                 || self.must_hash(now)
                 || !self.activity.turns.take(now));
-        self.is_hashing =
-            uses_hashing && HashRule::for_set(&self.agreed.next) == HashRule::AddressAndPort;
         self.activity.has_hashed |= uses_hashing;
-        // If the log is slow, do not wait for `is_hashed`, which would also be slow to commit.
-        self.may_skip_record = uses_hashing && (is_log_slow || !self.needs_mark());
+        let rule = HashRule::for_set(&self.agreed.next);
+        Scheduling {
+            by_hash: uses_hashing && rule == HashRule::AddressAndPort,
+            // If the log is slow, do not wait for `is_hashed`, which would also be slow to commit.
+            may_skip_record: uses_hashing && (is_log_slow || !self.needs_mark()),
+        }
     }
 
     /// Returns whether `auto` would schedule the next new connection by hash.
@@ -363,20 +368,9 @@ impl ServiceHashing {
             && (!self.is_auto || self.agreed.is_hashed || self.activity.has_hashed)
     }
 
-    /// Returns whether the most recent new connection may be sent to its hashed server without a
-    /// sync record.
-    pub(crate) const fn may_skip_record(&self) -> bool {
-        self.may_skip_record
-    }
-
-    pub(crate) const fn is_hashing(&self) -> bool {
-        self.is_hashing
-    }
-
-    /// Returns the scheduler that overrides the configured one for the most recent new connection,
-    /// if any.
-    pub(super) fn picker(&mut self) -> Option<&mut Picker> {
-        (self.is_hashing && !self.is_outdated).then_some(&mut self.by_hash)
+    /// Returns the scheduler that overrides the configured one, if any.
+    pub(super) fn picker(&mut self, by_hash: bool) -> Option<&mut Picker> {
+        (by_hash && !self.is_outdated).then_some(&mut self.by_hash)
     }
 
     /// Returns a connection's hashed server in the `current` set, if it has one.

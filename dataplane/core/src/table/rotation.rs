@@ -82,9 +82,9 @@ impl CompiledService {
         });
     }
 
-    /// Returns the scheduler to use for the most recent new connection.
-    pub(crate) fn picker(&mut self) -> &mut Picker {
-        self.hashing.picker().unwrap_or(&mut self.picker)
+    /// Returns the scheduler of a new connection.
+    pub(crate) fn picker(&mut self, by_hash: bool) -> &mut Picker {
+        self.hashing.picker(by_hash).unwrap_or(&mut self.picker)
     }
 
     /// Returns the server for the next probe. The servers that take new connections take turns.
@@ -104,33 +104,34 @@ impl CompiledService {
         now: Instant,
     ) -> Option<ServerId> {
         let suspects = self.outliers.suspects(now);
-        self.pick_except(&suspects, client, load, now)
+        self.pick_except(&suspects, (client, false), load, now)
     }
 
     /// Picks the server for a new connection. `load` returns a server's live connections.
     pub(crate) fn pick(
         &mut self,
-        client: (IpAddr, u16),
+        (client, by_hash): ((IpAddr, u16), bool),
         load: impl Fn(ServerId) -> u32,
         now: Instant,
     ) -> Result<ServerId, DropReason> {
         let ejected: Vec<ServerId> = self.outliers.ejected().collect();
         if self.slow_start.is_empty() && ejected.is_empty() && self.awaiting_firewall.is_empty() {
-            return self.picker().pick(client.0, client.1, load);
+            return self.picker(by_hash).pick(client.0, client.1, load);
         }
         self.slow_start.expire(now);
         let reason = match self.awaiting_firewall.is_empty() {
             true => DropReason::NoServer,
             false => DropReason::FirewallPending,
         };
-        self.pick_except(&ejected, client, load, now).ok_or(reason)
+        self.pick_except(&ejected, (client, by_hash), load, now)
+            .ok_or(reason)
     }
 
     /// Picks a server that is not in the sorted list `excluded`, if there is one.
     fn pick_except(
         &mut self,
         excluded: &[ServerId],
-        client: (IpAddr, u16),
+        (client, by_hash): ((IpAddr, u16), bool),
         load: impl Fn(ServerId) -> u32,
         now: Instant,
     ) -> Option<ServerId> {
@@ -149,7 +150,7 @@ impl CompiledService {
             let scaled = u16::from(percent(server)) * u16::from(FULL) / u16::from(highest);
             u8::try_from(scaled).unwrap_or(FULL)
         };
-        let picker = self.hashing.picker().unwrap_or(&mut self.picker);
+        let picker = self.hashing.picker(by_hash).unwrap_or(&mut self.picker);
         picker.pick_reduced(client, draw, load, relative)
     }
 }

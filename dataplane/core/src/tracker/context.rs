@@ -12,11 +12,12 @@ use model::planted::{self, Bug};
 use super::FlowTracker;
 use crate::conntrack::SyncState;
 use crate::flow::Flow;
-use crate::frame::FrameInfo;
+use crate::frame::Packet;
 use crate::gate::Gate;
 use crate::limiter::Limiter;
 use crate::neighbour::ifaces::Nic;
 use crate::routing::Routing;
+use crate::table::hashing::Scheduling;
 use crate::table::services::CompiledService;
 use crate::transport::{Segment, SegmentKind};
 use crate::{Counters, DropReason, Event, FlowLabels};
@@ -107,7 +108,7 @@ impl Context<'_> {
         owner: (Flow, Binding),
         first: &Segment,
         record: SyncState,
-        held: Option<(&[u8], &FrameInfo)>,
+        held: Option<&Packet<'_>>,
         now: Instant,
     ) -> Result<u32, DropReason> {
         self.count_opened(owner.0, owner.1.server);
@@ -134,17 +135,21 @@ impl Context<'_> {
         first: &Segment,
         now: Instant,
     ) -> Result<u32, DropReason> {
+        self.note_first_packet(flow, now)?;
+        self.flows.connections.admit(flow.service(), false)?;
+        let owner = (flow, hashed_server.into());
+        self.open(owner, first, SyncState::Hashed, None, now)
+    }
+
+    /// Counts a first packet, and decides how it is scheduled.
+    pub(crate) fn note_first_packet(
+        &mut self,
+        flow: Flow,
+        now: Instant,
+    ) -> Result<Scheduling, DropReason> {
         let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
         let hashing = &mut self.service_mut(flow)?.hashing;
-        hashing.note_first_packet(is_log_slow, now);
-        self.flows.connections.admit(flow.service(), false)?;
-        self.open(
-            (flow, hashed_server.into()),
-            first,
-            SyncState::Hashed,
-            None,
-            now,
-        )
+        Ok(hashing.note_first_packet(is_log_slow, now))
     }
 
     /// Creates an entry for a TCP connection on its hashed server, unless the quota or the table's

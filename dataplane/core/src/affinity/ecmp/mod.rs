@@ -11,7 +11,6 @@ mod unmatched;
 use std::time::Duration;
 
 use conf::Protocol;
-use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
 use model::connections::ecmp::{EcmpChange, Proposal};
@@ -22,6 +21,7 @@ use super::recorder::Recorder;
 use super::{Decision, Target, schedule};
 use crate::conntrack::{Change, Connection, SyncState};
 use crate::flow::Flow;
+use crate::frame::Packet;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
 use crate::tracker::context::Context;
@@ -232,11 +232,10 @@ impl Ecmp {
         cx: &mut Context<'_>,
         (flow, found): (Flow, Option<u32>),
         wait: Wait,
-        packet: &Ip<&mut [u8]>,
-        now: Instant,
+        packet: &Packet<'_>,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Option<ServerId>, DropReason> {
-        let entry = found.map(|id| &cx.flows.connections[id]);
+        let (entry, now) = (found.map(|id| &cx.flows.connections[id]), packet.now);
         let recorded = entry
             .filter(|it| it.record.is_recorded())
             .map(|it| it.binding.server);
@@ -250,9 +249,8 @@ impl Ecmp {
             }
         }
         let proposal = proposal(cx, flow, wait.intent, recorded, now)?;
-        let first = (packet.bytes(), &wait.frame);
         let id = if let (Some(id), Some(_)) = (found, recorded) {
-            cx.flows.connections.reopen_held(id, first, now)?;
+            cx.flows.connections.reopen_held(id, packet)?;
             id
         } else {
             if let Some(id) = found {
@@ -270,7 +268,7 @@ impl Ecmp {
                 .or_else(|| service.hashing.current(flow));
             let binding = server.unwrap_or(Connection::NO_SERVER).into();
             let (connections, record) = (&mut cx.flows.connections, SyncState::Requested);
-            connections.open((flow, binding), service.protocol, record, Some(first), now)?
+            connections.open((flow, binding), service.protocol, record, Some(packet), now)?
         };
         self.waits.insert(flow, wait, recorded);
         self.request(cx, flow, proposal, now, permit);

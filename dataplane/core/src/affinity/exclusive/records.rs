@@ -1,7 +1,6 @@
 //! Requests and applies sync records for addresses that a single ATM serves (ADR-0002).
 
 use conf::Replication;
-use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionChange};
@@ -12,7 +11,7 @@ use super::{Exclusive, Opening, replication};
 use crate::affinity::Resolution;
 use crate::conntrack::{Change, Connections, ExpiryOwner, SyncEvent, SyncState};
 use crate::flow::Flow;
-use crate::frame::FrameInfo;
+use crate::frame::Packet;
 use crate::gate::TxPermit;
 use crate::tracker::context::Context;
 use crate::transport::Segment;
@@ -26,10 +25,10 @@ impl Exclusive {
         cx: &mut Context<'_>,
         (flow, opening): (Flow, &Opening),
         first: &Segment,
-        packet: (&[u8], &FrameInfo),
-        now: Instant,
+        packet: &Packet<'_>,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<u32, DropReason> {
+        let now = packet.now;
         if let Some(before) = opening.before {
             // The old connection's close record must precede the new open record in the log.
             self.evict(cx, before, now, permit)?;
@@ -239,9 +238,7 @@ pub(crate) fn record_reuse<S: Sink>(
     cx: &mut Context<'_>,
     id: u32,
     was_open: bool,
-    frame: FrameInfo,
-    packet: &Ip<&mut [u8]>,
-    now: Instant,
+    packet: &Packet<'_>,
     permit: &mut TxPermit<'_, S>,
 ) -> Result<bool, DropReason> {
     let connections = &mut cx.flows.connections;
@@ -253,13 +250,13 @@ pub(crate) fn record_reuse<S: Sink>(
     // If the log is stuck, the update follows in the background: serving the client comes first.
     let must_reopen = entry.is_recorded_as_closed()
         && !was_open
-        && !connections.backlog.is_log_slow(now)
+        && !connections.backlog.is_log_slow(packet.now)
         && !planted::is(Bug::ReuseNotRecorded);
     let must_stick = !was_open && !connections.sticky.is_recorded(flow, binding.server);
     if must_stick {
         connections
             .sticky
-            .set(flow, binding.server, false, true, now);
+            .set(flow, binding.server, false, true, packet.now);
     } else if record == SyncState::Committed && !must_reopen {
         return Ok(false);
     }
@@ -276,9 +273,7 @@ pub(crate) fn record_reuse<S: Sink>(
         return Err(DropReason::ReplicatorFull);
     }
     cx.counters.count_event(Event::ConnectionReopened);
-    cx.flows
-        .connections
-        .reopen_held(id, (packet.bytes(), &frame), now)?;
+    cx.flows.connections.reopen_held(id, packet)?;
     Ok(true)
 }
 
