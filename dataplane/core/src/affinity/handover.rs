@@ -60,10 +60,10 @@ impl Accounts {
             ..Account::default()
         };
         let mut added = BTreeMap::from_iter(tracked.map(|it| (it.id, begin(it))));
-        let unrecorded = &connections.unrecorded;
+        let unrecorded = &connections.counts().unrecorded;
         // Nobody serves the address meanwhile, so stop scanning as early as possible.
         let mut left: u32 = added.keys().map(|id| unrecorded.count(*id)).sum();
-        let mut ids = connections.entries.ids();
+        let mut ids = connections.entries().ids();
         while left > 0
             && let Some(id) = ids.find(|id| connections[*id].is_unrecorded())
         {
@@ -85,7 +85,7 @@ impl Accounts {
                 self.updates.extend(connections.first_update(id, now));
             }
         }
-        added.retain(|_, it| connections.may_hand_over(it.half_open));
+        added.retain(|_, it| connections.counts().may_hand_over(it.half_open));
         self.services.append(&mut added);
     }
 
@@ -98,7 +98,7 @@ impl Accounts {
         now: Instant,
     ) {
         let connections = &cx.flows.connections;
-        for id in connections.entries.ids() {
+        for id in connections.entries().ids() {
             let entry = &connections[id];
             if has_bypassed_log(&cx.routing.table, entry)
                 && moved.contains(&entry.flow.service())

@@ -63,7 +63,7 @@ impl HashCommitter {
         connections: &Connections,
         exclusive: &Exclusive,
     ) -> Option<Instant> {
-        let long_lived = connections.unrecorded.long_lived_from(0);
+        let long_lived = connections.counts().unrecorded.long_lived_from(0);
         [
             long_lived.map(|_| self.next_pass(connections)),
             self.next_hash_commit,
@@ -130,8 +130,8 @@ impl HashCommitter {
     }
 
     fn next_pass(&self, connections: &Connections) -> Instant {
-        let is_busy =
-            self.record_from > 0 || connections.unrecorded.long_lived_len() >= RECORD_SLICE;
+        let is_busy = self.record_from > 0
+            || connections.counts().unrecorded.long_lived_len() >= RECORD_SLICE;
         self.last_pass
             + if is_busy {
                 BUSY_INTERVAL
@@ -151,16 +151,17 @@ impl HashCommitter {
     ) -> bool {
         let connections = &mut cx.flows.connections;
         for _ in 0..RECORD_SLICE {
-            let Some(id) = connections.unrecorded.long_lived_from(self.record_from) else {
+            let unrecorded = &connections.counts().unrecorded;
+            let Some(id) = unrecorded.long_lived_from(self.record_from) else {
                 return true;
             };
             self.record_from = id + 1;
             let (flow, binding) = connections[id].owner();
-            if (connections.entries.is_old(id, now) || planted::is(Bug::ShortRecorded))
+            if (connections.entries().is_old(id, now) || planted::is(Bug::ShortRecorded))
                 && !planted::is(Bug::LongLivedNotRecorded)
                 && exclusive.in_doubt.has_capacity_for(flow)
             {
-                if connections.owners.slot(flow.service()).is_some() {
+                if connections.owners().slot(flow.service()).is_some() {
                     connections.sync(id, SyncEvent::KeptAsHashed);
                 } else if permit.open(flow.key(), binding) {
                     connections.sync(id, SyncEvent::OpenRequested);
@@ -260,13 +261,13 @@ fn scan(
     from: usize,
     budget: &mut usize,
 ) -> Option<usize> {
-    if connections.unrecorded.count(service) == 0
+    if connections.counts().unrecorded.count(service) == 0
         || hashing.agreed().current == hashing.agreed().next
         || planted::is(Bug::HashCommitBeforeRecords)
     {
         return None;
     }
-    let mut ids = connections.entries.slice(from, *budget);
+    let mut ids = connections.entries().slice(from, *budget);
     let len = ids.len();
     let depending = ids.position(|id| {
         let entry = &connections[id];

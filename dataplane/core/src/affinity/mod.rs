@@ -145,13 +145,13 @@ impl Affinity {
     ) -> Option<Resolution> {
         use ConnectionChange::{ClientServer, Close, Open, Stick, Unstick, Update};
         let (connections, flow) = (&mut cx.flows.connections, Flow::from_key);
-        match (change, connections.owners.of(change.service())) {
+        match (change, connections.owners().of(change.service())) {
             (
                 ConnectionChange::Ecmp(key, EcmpChange::Record(binding, users)),
                 ExpiryOwner::Local,
             ) => {
                 match connections.find_current(flow(&key)) {
-                    Some(id) => connections.entries[id].users = users,
+                    Some(id) => connections.set_users(id, users),
                     None => ecmp::records::apply_record(cx, flow(&key), (binding, users), now),
                 }
                 return self.exclusive.apply_open(cx, flow(&key), binding, now);
@@ -162,7 +162,7 @@ impl Affinity {
                     ticket,
                     outcome,
                 } = change
-                    && connections.owners.slot(key.service) == Some(slot)
+                    && connections.owners().slot(key.service) == Some(slot)
                 {
                     let request = (flow(&key), Some(ticket));
                     self.recorder.apply_reply(cx, request, outcome, now);
@@ -183,16 +183,16 @@ impl Affinity {
                     connections.apply_update(id, update, now);
                 }
             }
-            (Stick(client, server), _) => connections.sticky.stick(client, server, now),
+            (Stick(client, server), _) => connections.sticky_mut().stick(client, server, now),
             (ClientServer(client, hashed_server), _) => {
                 cx.routing.table.set_client_server(client, hashed_server);
                 self.sweeper.begin(now);
             }
             (Unstick(client), _) => {
                 cx.counters.count_event(Event::ClientForgotten);
-                connections.sticky.unstick(client);
+                connections.sticky_mut().unstick(client);
                 // The kernel may have opened a connection just as its client expired.
-                if let Some(server) = connections.sticky.server_of(client)
+                if let Some(server) = connections.sticky().server_of(client)
                     && let Ok(service) = cx.routing.table.service_of(client.service)
                     && service.hashing.agreed().has_client_servers()
                     && let Ok(mut permit) = cx.gate.permit(now, out)
@@ -229,7 +229,7 @@ impl Affinity {
         reason: DropReason,
     ) {
         let mut from = 0;
-        while let Some((id, next)) = cx.flows.connections.held.owner_from(from) {
+        while let Some((id, next)) = cx.flows.connections.held().owner_from(from) {
             if is_over(cx.flows.connections[id].flow.service()) {
                 self.give_up(cx, id, reason);
             }

@@ -25,7 +25,7 @@ impl Affinity {
         now: Instant,
     ) -> Vec<IpAddr> {
         let new = &cx.routing.table;
-        let before = std::mem::replace(&mut cx.flows.connections.owners, owners(new));
+        let before = cx.flows.connections.set_owners(owners(new));
         let (mut changed, mut moved) = (Vec::new(), BTreeSet::new());
         for service in new.services() {
             let Ok(earlier) = old.service_of(service.id) else {
@@ -39,7 +39,7 @@ impl Affinity {
                 ExpiryOwner::Ecmp { users: has, .. },
             ) = (
                 before.of(service.id),
-                cx.flows.connections.owners.of(service.id),
+                cx.flows.connections.owners().of(service.id),
             ) && had != has
             {
                 changed.push((service.id, had.without(has).with(has.without(had))));
@@ -51,7 +51,7 @@ impl Affinity {
         let come = new.vips.iter().filter(|vip| is_moved(vip) && has_come(vip));
         let come: Vec<IpAddr> = come.copied().collect();
         if !come.is_empty() && cx.gate.check_lease(now).is_ok() {
-            cx.flows.connections.sticky.begin_ownership(now);
+            cx.flows.connections.sticky_mut().begin_ownership(now);
         }
         if !moved.is_empty() {
             self.account_for(cx, &moved, old, now);

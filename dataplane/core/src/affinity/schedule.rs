@@ -39,13 +39,13 @@ pub(super) fn pick_by(
     {
         return Ok(hashed_server);
     }
-    if let Some(server) = connections.sticky.server(flow)
+    if let Some(server) = connections.sticky().server(flow)
         && service.is_healthy(server)
     {
         return Ok(server);
     }
     let (client, port) = (flow.client(), flow.port());
-    let load = |server| connections.loads.live(flow.service(), server);
+    let load = |server| connections.counts().loads.live(flow.service(), server);
     let picked = service.pick(((client, port), by_hash), load, now)?;
     // Avoid connecting a server to itself through the VIP: a mail server would report a loop.
     let is_itself = table.server(picked)?.address == client;
@@ -79,7 +79,7 @@ pub(super) fn reuses_server(
         return true;
     }
     let is_over = (entry.is_over() && !entry.may_be_alive()) || entry.is_leaving();
-    let sticky = connections.sticky.server(entry.flow);
+    let sticky = connections.sticky().server(entry.flow);
     let has_moved = sticky.is_some_and(|sticky| sticky != server && service.is_healthy(sticky));
     service.serves(server) && (!is_over || (service.takes(server) && !has_moved))
 }
@@ -147,7 +147,8 @@ pub(super) fn check_client_limit(
     now: Instant,
 ) -> Result<bool, DropReason> {
     let limit = cx.service(flow)?.max_per_client;
-    match limit.map(|limit| cx.flows.connections.admission(flow, limit, now)) {
+    let clients = &cx.flows.connections.counts().clients;
+    match limit.map(|limit| clients.admission(flow, limit, now)) {
         None | Some(Admission::Admit) => Ok(false),
         Some(Admission::Verify) => Ok(true),
         Some(Admission::Refuse) => Err(DropReason::ClientFull),
@@ -163,7 +164,7 @@ pub(super) fn server_of_callback(
     connections: &Connections,
     flow: Flow,
 ) -> Result<ServerId, DropReason> {
-    let server = connections.sticky.server(flow);
+    let server = connections.sticky().server(flow);
     let server = server.ok_or(DropReason::NoConnection)?;
     match table.server(server)?.method {
         ForwardingMethod::Nat => Err(DropReason::NoConnection),

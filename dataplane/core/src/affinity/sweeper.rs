@@ -104,11 +104,8 @@ fn mark(
             continue;
         };
         let (clients, service) = (&mut service.hashing.clients, service.id);
-        let server = cx
-            .flows
-            .connections
-            .sticky
-            .server_of(StickyKey { service, client });
+        let sticky = cx.flows.connections.sticky();
+        let server = sticky.server_of(StickyKey { service, client });
         // An earlier request for the removal may have been lost.
         if server != Some(hashed_server) || clients.removing.contains(&client) {
             clients.candidates.insert(client);
@@ -120,7 +117,7 @@ fn mark(
 
 fn spare(cx: &mut Context<'_>, from: usize) -> Step {
     let connections = &cx.flows.connections;
-    let ids = connections.entries.slice(from, SLICE);
+    let ids = connections.entries().slice(from, SLICE);
     if ids.is_empty() || planted::is(Bug::UsedClientRemoved) {
         return Step::Remove;
     }

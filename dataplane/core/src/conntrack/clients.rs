@@ -108,7 +108,7 @@ impl Connections {
         if !entry.state.is_closing() {
             return Ok(());
         }
-        let before = self.clients.acknowledged.get(&id);
+        let before = self.counts.clients.acknowledged.get(&id);
         let state = match before.map(|before| acknowledgement.wrapping_sub(*before).cast_signed()) {
             None => FlowState::Finishing,
             Some(..=0) => return Ok(()),
@@ -118,11 +118,11 @@ impl Connections {
         };
         if state == FlowState::HalfClosed
             && entry.state != state
-            && self.clients.count(entry.flow).in_use() >= limit.saturating_mul(2)
+            && self.counts.clients.count(entry.flow).in_use() >= limit.saturating_mul(2)
         {
             return Err(DropReason::ClientFull);
         }
-        self.clients.acknowledged.insert(id, acknowledgement);
+        self.counts.clients.acknowledged.insert(id, acknowledgement);
         self.set_state(id, state, now);
         Ok(())
     }
@@ -130,7 +130,7 @@ impl Connections {
 
 impl Clients {
     /// Sets the services whose clients are counted.
-    pub(crate) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
+    pub(super) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
         let mut before = std::mem::take(&mut self.services);
         self.services = services
             .map(|id| (id, before.remove(&id).unwrap_or_default()))

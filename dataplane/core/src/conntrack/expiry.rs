@@ -123,7 +123,7 @@ impl Timers {
     }
 
     /// Sets `ConnectionTimeout`, and the `timeout=` of the services that have one.
-    pub(crate) fn set_timeouts(
+    pub(super) fn set_timeouts(
         &mut self,
         timeout: Duration,
         idle: BTreeMap<VirtualServiceId, Duration>,
@@ -211,7 +211,7 @@ impl Connections {
         if self.scan.is_inheriting() {
             return None;
         }
-        let max = self.max;
+        let max = self.counts.max;
         for class in [HalfOpen, Exchange] {
             if self.timers.wheel.len(class) >= (max / PART).max(1) {
                 return self.oldest(class);
@@ -223,7 +223,7 @@ impl Connections {
             return Some(over);
         }
         let is_full_for =
-            |it: &Self, own| it.is_full_for(own) || planted::is(Bug::EvictionBeforeFull);
+            |it: &Self, own| it.counts.is_full_for(own) || planted::is(Bug::EvictionBeforeFull);
         // The reserve is kept free for as long as there are entries that nobody needs.
         if !is_full_for(self, max) {
             return None;
@@ -233,7 +233,7 @@ impl Connections {
                 return Some(id);
             }
         }
-        if !is_full_for(self, self.by_service.get(service)) {
+        if !is_full_for(self, self.counts.by_service.get(service)) {
             return None;
         }
         // A flood that finds the table nearly full replaces its own entries, however young.
@@ -244,7 +244,7 @@ impl Connections {
         }
         // No service loses an open connection to a larger one.
         let other = self.timers.wheel.longest(Silent);
-        let is_larger = self.by_service.get(other) > self.by_service.get(service);
+        let is_larger = self.counts.by_service.get(other) > self.counts.by_service.get(service);
         self.timers
             .wheel
             .first((if is_larger { other } else { service }, Silent))
@@ -275,35 +275,24 @@ impl Connections {
 
     /// Returns the earliest time at which a table scan or an expiry check may be due.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        if self.scan.is_running() || self.clients.is_scanning() || self.sticky.is_scanning() {
+        if self.scan.is_running() || self.counts.clients.is_scanning() || self.sticky.is_scanning()
+        {
             return Some(self.latest);
         }
         let sticky = self.sticky.poll_timeout();
         if !self.timers.are_running() {
             return sticky;
         }
-        let has_queued = ExpiryQueue::ALL
-            .iter()
-            .any(|it| self.timers.wheel.len(*it) > 0);
-        let first = self.timers.by_deadline.first().filter(|_| has_queued);
-        let sweep = first.map(|(end, _)| *end);
-        let sweep = sweep.map(|end| {
-            if self.is_too_full() {
-                self.timers.next_sweep
-            } else {
-                end
-            }
+        let (timers, mut classes) = (&self.timers, ExpiryQueue::ALL.into_iter());
+        let has_queued = classes.any(|it| timers.wheel.len(it) > 0);
+        let first = timers.by_deadline.first().filter(|_| has_queued);
+        let sweep = first.map(|(end, _)| match self.counts.is_too_full() {
+            true => timers.next_sweep,
+            false => timers.next_sweep.max(*end),
         });
-        let sweep = sweep.map(|end| end.max(self.timers.next_sweep));
-        [
-            self.timers.wheel.next(),
-            sticky,
-            sweep,
-            self.phases.poll_timeout(self.latest),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        let phases = self.phases.poll_timeout(self.latest);
+        let all = [timers.wheel.next(), sticky, sweep, phases];
+        all.into_iter().flatten().min()
     }
 
     /// Returns the next expired connection. Each entry examined decrements `budget`.
@@ -369,7 +358,7 @@ impl Connections {
         }
         let mut surplus = ExpiryQueue::ALL.into_iter();
         let due = self.timers.next_expired(&self.entries, now).or_else(|| {
-            self.is_too_full().then_some(())?;
+            self.counts.is_too_full().then_some(())?;
             surplus.find_map(|class| self.evictable(class, now))
         });
         let Some(id) = due else {
@@ -399,14 +388,5 @@ impl Connections {
             let entry = &mut self.entries[id];
             entry.seen = entry.seen.max(used.min(now));
         }
-    }
-
-    /// Returns whether the table exceeds its limit because the limit was lowered. Evictable entries
-    /// then expire early, since no new connection is admitted until the table is back within the
-    /// limit.
-    fn is_too_full(&self) -> bool {
-        let max = self.max;
-        // The limit is 0 until there is a configuration.
-        max > 0 && self.own_len() - self.timers.wheel.len(ExpiryQueue::Leaving) > max
     }
 }

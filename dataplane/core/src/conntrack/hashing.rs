@@ -147,18 +147,6 @@ impl Connection {
 }
 
 impl Connections {
-    /// Returns whether a connection can be adopted. Forged segments must neither evict other
-    /// connections nor fill the table.
-    pub(crate) const fn has_spare_capacity(&self) -> bool {
-        self.own_len() * 4 < self.max * 3
-    }
-
-    /// Returns whether a successor may get the records of this many half-open connections. It could
-    /// not evict them, so those of a SYN flood must not fill its table.
-    pub(crate) const fn may_hand_over(&self, half_open: usize) -> bool {
-        half_open * 64 <= self.max
-    }
-
     /// Adds a TCP connection whose SYN this ATM has not tracked. It is half-open if `syn` gives the
     /// SYN's sequence number, and otherwise established.
     pub(crate) fn adopt_hashed(
@@ -169,14 +157,8 @@ impl Connections {
         now: Instant,
     ) -> u32 {
         let state = syn.map_or(FlowState::Established, |_| FlowState::HalfOpen);
-        let id = self.insert(
-            flow,
-            Protocol::Tcp,
-            server.into(),
-            state,
-            SyncState::Hashed,
-            now,
-        );
+        let owner = (flow, server.into());
+        let id = self.insert(owner, Protocol::Tcp, state, SyncState::Hashed, now);
         if let Some(syn) = syn {
             self.set_initial_sequence(id, syn);
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use model::Instant;
 
+use super::clients::Clients;
 use super::doubt::Doubt;
 use super::{Connection, Connections};
 use crate::flow::Flow;
@@ -44,15 +45,14 @@ pub(crate) enum Admission {
     Refuse,
 }
 
-impl Connections {
+impl Clients {
     pub(crate) fn admission(&self, flow: Flow, limit: u32, now: Instant) -> Admission {
-        let count = self.clients.count(flow);
+        let count = self.count(flow);
         let inquiry = count.inquiry.filter(|it| it.is_valid(now));
         let is_waiting = inquiry.is_some_and(|it| now < it.asked + ANSWER_TIME);
         let awaited = if is_waiting { count.unanswered } else { 0 };
         let is_verified = || {
-            inquiry.is_some_and(|it| it.next.is_none())
-                || self.clients.verifiable(flow, 0).next().is_none()
+            inquiry.is_some_and(|it| it.next.is_none()) || self.verifiable(flow, 0).next().is_none()
         };
         if count.total() + awaited < limit {
             Admission::Admit
@@ -62,7 +62,9 @@ impl Connections {
             Admission::Refuse
         }
     }
+}
 
+impl Connections {
     /// Returns the next connections to ask the client of `flow` about, each with the
     /// acknowledgement number of its question. A silent one stops counting until the client
     /// answers, unless it `is_listed` by its server.
@@ -72,15 +74,22 @@ impl Connections {
         is_listed: impl Fn(&Connection) -> bool,
         now: Instant,
     ) -> Vec<(Flow, u32)> {
-        let inquiry = self.clients.count(flow).inquiry;
+        let inquiry = self.counts.clients.count(flow).inquiry;
         let inquiry = inquiry.filter(|it| it.is_valid(now));
         let Some(from) = inquiry.map_or(Some(0), |it| it.next) else {
             return Vec::new();
         };
-        let mut ids = Vec::from_iter(self.clients.verifiable(flow, from).take(QUESTIONS_MAX + 1));
+        let mut ids = Vec::from_iter(
+            self.counts
+                .clients
+                .verifiable(flow, from)
+                .take(QUESTIONS_MAX + 1),
+        );
         let next = ids.get(QUESTIONS_MAX).copied();
         ids.truncate(QUESTIONS_MAX);
-        self.clients.set_inquiry(flow, Inquiry { asked: now, next });
+        self.counts
+            .clients
+            .set_inquiry(flow, Inquiry { asked: now, next });
         let mut questions = Vec::with_capacity(ids.len());
         for id in ids {
             self.inherit(id);

@@ -6,6 +6,7 @@
 //! This module is independent of packet formats, the sink and the lease.
 
 mod clients;
+mod counts;
 mod doubt;
 mod entries;
 mod entry;
@@ -30,8 +31,8 @@ mod wheel;
 
 use std::time::Duration;
 
-use clients::Clients;
 use conf::Protocol;
+use counts::{Counts, ENTRIES_MAX};
 use doubt::{Doubt, Standing};
 use entries::Entries;
 pub use entries::Listing;
@@ -39,14 +40,12 @@ pub(crate) use entry::{Connection, ECMP_HOLD_MAX};
 use entry::{FlowState, GRACE};
 use expiry::Timers;
 pub(crate) use expiry::{EXPIRE_BATCH, Expiry};
-use hashing::{Backlog, Unrecorded};
 use held::HeldPackets;
 use index::Index;
 pub(crate) use inquiry::Admission;
 use journal::Offloading;
 pub(crate) use journal::{Change, Half, Journal};
 pub use loads::Load;
-use loads::LoadTable;
 use model::connections::ecmp::RefSet;
 use model::connections::phase::{Phase, Update};
 use model::connections::{Binding, ConnectionTable};
@@ -58,7 +57,6 @@ use phases::Phases;
 use reverse::ReverseIndex;
 use scan::TableScan;
 use sequence::Trust;
-use shares::ByService;
 pub(crate) use sticky::Sticky;
 pub(crate) use sync::{SyncEvent, SyncState};
 use wheel::ExpiryQueue;
@@ -67,11 +65,7 @@ use crate::flow::{Flow, ReverseKey};
 use crate::frame::{FrameInfo, Packet};
 use crate::hashing::ConfigMap;
 use crate::transport::SegmentKind;
-use crate::{DropReason, FiveTuple, HashSeed, Limits};
-
-/// The limit on all entries: enough for the largest replicated table, plus the connections that
-/// this ATM has admitted but not replicated.
-const ENTRIES_MAX: usize = 3 * conf::NUM_CONNECTIONS_MAX as usize;
+use crate::{DropReason, FiveTuple, ForwardingTable, HashSeed, Limits};
 
 /// The state and age of a connection, as the active ATM sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +81,7 @@ pub struct Progress {
 
 /// The servers that offer each virtual service, sorted.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Offers(pub(crate) ConfigMap<VirtualServiceId, SharedList<ServerId>>);
+struct Offers(ConfigMap<VirtualServiceId, SharedList<ServerId>>);
 
 impl Offers {
     fn contains(&self, (service, server): &(VirtualServiceId, ServerId)) -> bool {
@@ -99,27 +93,17 @@ impl Offers {
 /// The connection table. It keeps its indexes, counts and timers in step with its entries.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    pub(crate) entries: Entries,
-    pub(crate) timers: Timers,
-    pub(crate) phases: Phases,
-    pub(crate) held: HeldPackets,
-    pub(crate) backlog: Backlog,
-    pub(crate) unrecorded: Unrecorded,
-    pub(crate) loads: LoadTable,
-    pub(crate) clients: Clients,
+    entries: Entries,
     by_reverse_key: ReverseIndex,
-    pub(crate) sticky: Sticky,
-    pub(crate) journal: Journal,
+    counts: Counts,
+    timers: Timers,
+    phases: Phases,
+    held: HeldPackets,
+    sticky: Sticky,
+    journal: Journal,
+    owners: ExpiryOwners,
     /// The most recent timestamp that a caller has passed in.
-    pub(crate) latest: Instant,
-    /// The `NumConnections` limit. It applies when this ATM admits a connection, but not when it
-    /// adds one from a committed record.
-    max: usize,
-    /// The number of entries in [`FlowState::Remote`].
-    remote: usize,
-    /// The number of each service's other entries.
-    by_service: ByService<usize>,
-    pub(crate) owners: ExpiryOwners,
+    latest: Instant,
     scan: TableScan,
     /// The secret behind the numbers in challenges.
     seed: HashSeed,
@@ -133,37 +117,87 @@ impl Connections {
             entries: Entries::new(seed),
             timers: Timers::new(),
             phases: Phases::new(),
-            by_service: ByService::default(),
+            counts: Counts::default(),
             held: HeldPackets::new(limits.pending_max),
-            backlog: Backlog::default(),
-            unrecorded: Unrecorded::default(),
-            loads: LoadTable::default(),
-            clients: Clients::default(),
             by_reverse_key: ReverseIndex::new(seed),
             sticky: Sticky::new(),
             journal: Journal::default(),
             latest: Instant::BOOT,
-            max: 0,
-            remote: 0,
             owners: ExpiryOwners::default(),
             scan: TableScan::OVER,
             seed: seed.clone(),
         }
     }
 
-    /// Sets the limit, and the number of services that share it. Established connections stay, even
-    /// if they exceed a lower limit.
-    pub(crate) const fn configure(&mut self, max: usize, services: usize) {
-        self.max = max;
+    /// Takes a table's limits, timeouts and servers. Established connections stay, even if they
+    /// exceed a lower limit.
+    pub(crate) fn configure(&mut self, table: &ForwardingTable) {
+        let (services, max) = (|| table.services.iter(), table.connections_max);
+        (self.counts.max, self.counts.services) = (max, services().len());
+        self.held.services = services().len();
         self.sticky.set_max(max.saturating_mul(2));
-        self.held.services = services;
+        self.sticky.set_rules(&table.sticky);
+        let limited = services().filter(|it| it.max_per_client.is_some());
+        self.counts.clients.set_services(limited.map(|it| it.id));
+        let idle = services().filter_map(|it| Some((it.id, it.idle_timeout?)));
+        let timers = &mut self.timers;
+        timers.set_timeouts(table.connection_timeout, idle.collect());
+        let offers = Offers(services().map(|it| (it.id, it.offering.clone())).collect());
+        // Once the cluster's format level allows phases, the existing connections report theirs.
+        if timers.offers != offers || self.phases.is_enabled != table.replicates_phases {
+            (timers.offers, self.phases.is_enabled) = (offers, table.replicates_phases);
+            self.begin_scan();
+        }
     }
 
-    /// Returns the number of entries that count towards `NumConnections`. With an ECMP address, the
-    /// limit applies to each ATM, so the records that only other ATMs use are left out.
-    #[inline]
-    const fn own_len(&self) -> usize {
-        self.entries.len() - if self.owners.has_ecmp { self.remote } else { 0 }
+    /// Sets which ATM expires which entries, and returns the previous setting.
+    pub(crate) const fn set_owners(&mut self, owners: ExpiryOwners) -> ExpiryOwners {
+        self.counts.has_ecmp = owners.has_ecmp;
+        std::mem::replace(&mut self.owners, owners)
+    }
+
+    pub(crate) const fn entries(&self) -> &Entries {
+        &self.entries
+    }
+
+    pub(crate) const fn counts(&self) -> &Counts {
+        &self.counts
+    }
+
+    pub(crate) const fn counts_mut(&mut self) -> &mut Counts {
+        &mut self.counts
+    }
+
+    pub(crate) const fn timers_mut(&mut self) -> &mut Timers {
+        &mut self.timers
+    }
+
+    pub(crate) const fn held(&self) -> &HeldPackets {
+        &self.held
+    }
+
+    pub(crate) const fn sticky(&self) -> &Sticky {
+        &self.sticky
+    }
+
+    pub(crate) const fn sticky_mut(&mut self) -> &mut Sticky {
+        &mut self.sticky
+    }
+
+    pub(crate) const fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    pub(crate) const fn journal_mut(&mut self) -> &mut Journal {
+        &mut self.journal
+    }
+
+    pub(crate) const fn owners(&self) -> &ExpiryOwners {
+        &self.owners
+    }
+
+    pub(crate) const fn latest(&self) -> Instant {
+        self.latest
     }
 
     pub(crate) fn find(&self, flow: Flow) -> Option<u32> {
@@ -191,47 +225,15 @@ impl Connections {
         })
     }
 
-    /// Checks that the table can take a new connection. One that `has_evicted` another takes
-    /// nothing from the reserve.
-    pub(crate) fn admit(
-        &self,
-        service: VirtualServiceId,
-        has_evicted: bool,
-    ) -> Result<(), DropReason> {
-        let own = if has_evicted {
-            0
-        } else {
-            self.by_service.get(service)
-        };
-        if self.is_full_for(own)
-            || self.own_len() >= self.max.saturating_mul(2)
-            || self.entries.len() >= ENTRIES_MAX
-        {
-            return Err(DropReason::TableFull);
-        }
-        Ok(())
-    }
-
     /// Checks that another connection of `service` may wait for its record.
     pub(crate) fn admit_pending(&self, service: VirtualServiceId) -> Result<(), DropReason> {
-        let half_open = self
-            .timers
-            .wheel
-            .queue_len((service, ExpiryQueue::HalfOpen));
-        if self.backlog.by_service.get(service)
-            >= shares::pending_limit(half_open, self.held.services)
-        {
+        let (wheel, counts) = (&self.timers.wheel, &self.counts);
+        let half_open = wheel.queue_len((service, ExpiryQueue::HalfOpen));
+        let limit = shares::pending_limit(half_open, counts.services);
+        if counts.backlog.by_service.get(service) >= limit {
             return Err(DropReason::PendingFull);
         }
         self.held.admit(service)
-    }
-
-    /// Returns whether the table is full for a service that has `own` entries.
-    fn is_full_for(&self, own: usize) -> bool {
-        // Exclude connections that are being closed, because their close records precede the new
-        // open record in the log.
-        let len = self.own_len() - self.timers.wheel.len(ExpiryQueue::Leaving);
-        len >= shares::limit(self.max, own, self.held.services)
     }
 
     /// Adds a connection, and returns its ID. If its first packet is `held`, the connection is
@@ -246,7 +248,7 @@ impl Connections {
         now: Instant,
     ) -> Result<u32, DropReason> {
         let state = held.map_or(FlowState::first(protocol), |_| FlowState::Pending);
-        let id = self.insert(flow, protocol, binding, state, record, now);
+        let id = self.insert((flow, binding), protocol, state, record, now);
         if let Some(packet) = held {
             self.hold(id, packet).inspect_err(|_| self.remove(id))?;
         }
@@ -286,23 +288,25 @@ impl Connections {
         &mut self,
         flow: Flow,
         protocol: Protocol,
-        binding: Binding,
+        (binding, users): (Binding, RefSet),
         first_hand: bool,
         now: Instant,
     ) -> Option<u32> {
-        if self.entries.len() >= ENTRIES_MAX {
-            return None;
-        }
-        let state = if first_hand {
-            FlowState::first(protocol)
-        } else {
-            FlowState::Established
+        (self.entries.len() < ENTRIES_MAX).then_some(())?;
+        let state = match first_hand {
+            true => FlowState::first(protocol),
+            false => FlowState::Established,
         };
-        let id = self.insert(flow, protocol, binding, state, SyncState::Committed, now);
+        let id = self.insert((flow, binding), protocol, state, SyncState::Committed, now);
+        self.set_users(id, users);
         if self.owners.of(flow.service()) != ExpiryOwner::Local {
             self.restart(id, now);
         }
         Some(id)
+    }
+
+    pub(crate) fn set_users(&mut self, id: u32, users: RefSet) {
+        self.entries[id].users = users;
     }
 
     /// Marks a connection's record as committed. If the connection is pending or was sent to its
@@ -330,12 +334,12 @@ impl Connections {
         let entry = &mut self.entries[id];
         let after = entry.record.after(event);
         if entry.record.relies_on_hashing() && !after.relies_on_hashing() {
-            self.unrecorded.remove(id, entry);
+            self.counts.unrecorded.remove(id, entry);
             self.rebind(id);
         }
         let entry = &mut self.entries[id];
         if std::mem::replace(&mut entry.record, after) != after && after.relies_on_hashing() {
-            self.unrecorded.update_long_lived(&self.entries, id);
+            self.counts.unrecorded.update_long_lived(&self.entries, id);
         }
     }
 
@@ -460,7 +464,7 @@ impl Connections {
         debug_assert!(!entry.has_held(), "a held packet without an end");
         let (flow, before) = (entry.flow, entry.standing());
         (entry.state, entry.doubt) = (FlowState::Gone, Doubt::None);
-        self.unrecorded.remove(id, entry);
+        self.counts.unrecorded.remove(id, entry);
         self.by_reverse_key.remove(id, entry);
         self.count(id, before);
         self.timers.wheel.cancel(id);
@@ -485,9 +489,8 @@ impl Connections {
 
     fn insert(
         &mut self,
-        flow: Flow,
+        (flow, binding): (Flow, Binding),
         protocol: Protocol,
-        binding: Binding,
         state: FlowState,
         record: SyncState,
         now: Instant,
@@ -511,7 +514,7 @@ impl Connections {
             recorded_phase: Phase::Active,
             requested_phase: Phase::Active,
         };
-        self.unrecorded.add(&entry);
+        self.counts.unrecorded.add(&entry);
         self.journal.push(Change::Binding(Half::Requests(flow)));
         let id = self.entries.insert(entry, now);
         self.latest = now;
@@ -530,13 +533,13 @@ impl Connections {
         }
         self.timers.schedule(id, entry);
         if entry.record == SyncState::Hashed {
-            self.unrecorded.update_long_lived(&self.entries, id);
+            self.counts.unrecorded.update_long_lived(&self.entries, id);
         }
         if state != before.state {
             self.withdraw(id);
         }
         if state == FlowState::Pending {
-            self.backlog.waiting_since.get_or_insert(seen);
+            self.counts.backlog.waiting_since.get_or_insert(seen);
         }
         self.scan.refresh(id);
         self.count(id, before);
@@ -545,27 +548,12 @@ impl Connections {
         }
     }
 
-    /// Updates the load, client, pending and sticky counts after a change of state or doubt.
+    /// Updates the counts and the sticky clients after a change of state or doubt.
     fn count(&mut self, id: u32, before: Standing) {
         let entry = &self.entries[id];
-        let (flow, after) = (entry.flow, entry.standing());
-        self.loads
-            .change(entry.offer(), before.apparent(), after.apparent());
-        self.clients.change(id, flow, before, after);
-        let (before, after) = (before.state, after.state);
-        let is_own = |state| usize::from(!matches!(state, FlowState::Gone | FlowState::Remote));
-        let own = self.by_service.get_mut(flow.service());
-        *own = *own + is_own(after) - is_own(before);
-        self.remote += usize::from(after == FlowState::Remote);
-        self.remote -= usize::from(before == FlowState::Remote);
-        for pending in [
-            &mut self.backlog.pending,
-            self.backlog.by_service.get_mut(flow.service()),
-        ] {
-            *pending += usize::from(after == FlowState::Pending);
-            *pending -= usize::from(before == FlowState::Pending);
-        }
-        let protocol = self.entries[id].protocol;
+        self.counts.change(id, entry, before);
+        let (flow, protocol) = (entry.flow, entry.protocol);
+        let (before, after) = (before.state, entry.state);
         match (before.keeps_client(protocol), after.keeps_client(protocol)) {
             (false, true) => self.sticky.add_connection(flow, self.latest),
             (true, false) => self.sticky.remove_connection(flow, self.latest),
@@ -577,7 +565,7 @@ impl Connections {
             self.sticky.complete_handshake(flow);
         } else if before == FlowState::HalfOpen
             && !after.is_open()
-            && self.sticky.len() > self.max / 2
+            && self.sticky.len() > self.counts.max / 2
         {
             self.sticky.fail_handshake(flow, self.latest);
         }
@@ -592,10 +580,9 @@ impl Connections {
         if before != binding {
             self.rebind(id);
         }
-        self.loads
-            .change((service, before.server), state, FlowState::Gone);
-        self.loads
-            .change((service, binding.server), FlowState::Gone, state);
+        let loads = &mut self.counts.loads;
+        loads.change((service, before.server), state, FlowState::Gone);
+        loads.change((service, binding.server), FlowState::Gone, state);
     }
 }
 

@@ -3,7 +3,6 @@
 //! Invariant: an entry has a timer only if this ATM must expire it. The timer starts no earlier
 //! than the time at which this ATM became responsible.
 
-use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
 use model::connections::ecmp::{EcmpChange, RefSet};
@@ -12,9 +11,7 @@ use model::ids::VirtualServiceId;
 
 use super::entry::FlowState;
 use super::sequence::Trust;
-use super::{Connection, Connections, ENTRIES_MAX, SyncEvent, SyncState};
-use crate::DropReason;
-use crate::flow::Flow;
+use super::{Connection, Connections, SyncEvent, SyncState};
 use crate::hashing::ConfigMap;
 
 /// The ATM that must expire the entries of one service.
@@ -85,15 +82,6 @@ impl ExpiryOwners {
 }
 
 impl Connections {
-    /// Checks that there is capacity for a connection to wait for an ECMP record. The replicated
-    /// table enforces its own limit, so that local unrecorded entries cannot block new records.
-    pub(crate) fn admit_ecmp(&self, service: VirtualServiceId) -> Result<(), DropReason> {
-        if self.own_len() >= self.max.saturating_mul(3) || self.entries.len() >= ENTRIES_MAX {
-            return Err(DropReason::TableFull);
-        }
-        self.held.admit(service)
-    }
-
     /// Applies a record and its users. This can revoke the right to forward, but never grants it.
     pub(crate) fn apply_ecmp(
         &mut self,
@@ -157,30 +145,6 @@ impl Connections {
         } else {
             self.remove(id);
         }
-    }
-
-    /// Adds the entry of a record that another ATM has made. Returns `None` at [`ENTRIES_MAX`].
-    pub(crate) fn adopt_ecmp(
-        &mut self,
-        flow: Flow,
-        protocol: Protocol,
-        (binding, users): (Binding, RefSet),
-        now: Instant,
-    ) -> Option<u32> {
-        if self.entries.len() >= ENTRIES_MAX {
-            return None;
-        }
-        let id = self.insert(
-            flow,
-            protocol,
-            binding,
-            FlowState::Established,
-            SyncState::Committed,
-            now,
-        );
-        self.entries[id].users = users;
-        self.restart(id, now);
-        Some(id)
     }
 
     /// Removes the unrecorded entries of the services that match `is_moved`. None of them may be

@@ -115,13 +115,6 @@ impl Connection {
 }
 
 impl Connections {
-    /// Once the cluster's format level allows it, also reports the connections that exist.
-    pub(crate) fn set_replicates_phases(&mut self, is_enabled: bool) {
-        if std::mem::replace(&mut self.phases.is_enabled, is_enabled) != is_enabled {
-            self.begin_scan();
-        }
-    }
-
     /// Schedules the update of a connection that changed while phases were not replicated.
     pub(super) fn catch_up_phase(&mut self, id: u32) {
         if !self[id].has_current_record() && !self.phases.updates.is_scheduled(id) {

@@ -13,7 +13,7 @@ use model::ids::VirtualServiceId;
 
 use super::entry::FlowState;
 use super::wheel::ExpiryQueue;
-use super::{Connections, Offers, SyncEvent};
+use super::{Connections, SyncEvent};
 use crate::flow::Flow;
 use crate::hashing::ConfigMap;
 
@@ -89,14 +89,14 @@ impl Connections {
         }
         // Unrecorded connections count as unsynced, because another ATM may have been active since.
         for id in self.entries.ids() {
-            if self.unrecorded.len() == 0 {
+            if self.counts.unrecorded.len() == 0 {
                 break;
             }
             if self[id].is_unrecorded() {
                 self.remove(id);
             }
         }
-        self.backlog.waiting_since = None;
+        self.counts.backlog.waiting_since = None;
         self.sticky.begin_ownership(now);
         self.latest = now;
         self.timers.start(now);
@@ -152,14 +152,6 @@ impl Connections {
         Some(id)
     }
 
-    /// Sets which servers offer which services, and starts a scan if that has changed.
-    pub(crate) fn set_offers(&mut self, offers: Offers) {
-        if self.timers.offers != offers {
-            self.timers.offers = offers;
-            self.begin_scan();
-        }
-    }
-
     /// Starts a scan from the first entry, even if one is running.
     pub(crate) fn begin_scan(&mut self) {
         self.scan.left = self.entries.ids();
@@ -181,7 +173,7 @@ impl Connections {
 
     /// Scans the next slice, and returns the ids of its connections.
     pub(crate) fn scan_some(&mut self) -> Vec<u32> {
-        self.clients.scan_some(&self.entries);
+        self.counts.clients.scan_some(&self.entries);
         self.sticky.scan_some(self.latest);
         let left = &mut self.scan.left;
         let len = if self.scan.forgets {

@@ -14,7 +14,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use super::Forwarder;
 use crate::affinity::ecmp::records::RETRY_SLICE;
 use crate::affinity::handover::Accounts;
-use crate::conntrack::{Change, Offers};
+use crate::conntrack::Change;
 use crate::flow::Flow;
 use crate::fragments::DatagramKey;
 use crate::gate::{LeaseChange, Resolving};
@@ -39,27 +39,11 @@ impl Forwarder {
             return;
         }
         let (affinity, cx) = &mut self.pipeline.split();
-        let connections = &mut cx.flows.connections;
-        connections.configure(table.connections_max, table.services.len());
-        let idle = table
-            .services
-            .iter()
-            .filter_map(|it| Some((it.id, it.idle_timeout?)));
-        connections
-            .timers
-            .set_timeouts(table.connection_timeout, idle.collect());
-        connections.set_replicates_phases(table.replicates_phases);
-        connections.sticky.set_rules(&table.sticky);
-        let services = table.services.iter();
-        let limited = services.filter(|service| service.max_per_client.is_some());
-        connections.clients.set_services(limited.map(|it| it.id));
+        cx.flows.connections.configure(&table);
         let servers = table.servers.iter().map(|it| it.id);
         cx.counters
             .retain(table.services.iter().map(|it| it.id), servers);
         let previous = cx.routing.install(table, now);
-        let services = cx.routing.table.services().iter();
-        let offers = services.map(|it| (it.id, it.offering.clone()));
-        cx.flows.connections.set_offers(Offers(offers.collect()));
         let has_other_vips = cx.routing.table.vips != previous.vips;
         let keys_changed = !cx.routing.table.has_reverse_keys_of(&previous);
         let refuses_others = cx.routing.table.refuses_others_than(&previous);
@@ -97,13 +81,13 @@ impl Forwarder {
         let interface = &mut self.pipeline.routing.ifaces.get_mut(iface).interface;
         interface.address6 = address6;
         interface.link_local = link_local;
-        self.pipeline.flows.connections.journal.push(Change::Routes);
+        self.pipeline.flows.journal(Change::Routes);
     }
 
     /// Replaces [`ForwardingTable::awaiting_firewall`].
     pub fn set_awaiting_firewall(&mut self, awaiting: crate::AwaitingFirewall, now: Instant) {
         let released = self.pipeline.routing.table.set_awaiting_firewall(awaiting);
-        self.pipeline.flows.connections.journal.push(Change::Table);
+        self.pipeline.flows.journal(Change::Table);
         if !released.is_empty() {
             self.announcer.add_vips(&released, now);
         }
@@ -128,7 +112,7 @@ impl Forwarder {
         let interface = &mut self.pipeline.routing.ifaces.get_mut(iface).interface;
         interface.mac = mac;
         interface.mtu = mtu;
-        self.pipeline.flows.connections.journal.push(Change::Routes);
+        self.pipeline.flows.journal(Change::Routes);
     }
 
     /// Announces the VIPs again after a link change, because switches may still associate this ATM
@@ -150,7 +134,7 @@ impl Forwarder {
                 self.pipeline.context().expect_switchover(now);
                 self.pipeline.drop_held(DropReason::NotActive, now, out);
                 let (affinity, cx) = &mut self.pipeline.split();
-                cx.flows.connections.timers.stop();
+                cx.flows.connections.timers_mut().stop();
                 affinity.exclusive.end_epoch(cx, |_| true, now);
                 cx.routing.table.forget_outliers();
             }
@@ -219,7 +203,8 @@ impl Forwarder {
             }
         }
         if !changes.is_empty() {
-            self.pipeline.flows.connections.backlog.note_commit(now);
+            let counts = self.pipeline.flows.connections.counts_mut();
+            counts.backlog.note_commit(now);
         }
         self.pipeline.queue_unresolved(out.unresolved);
     }
@@ -338,7 +323,7 @@ impl Forwarder {
         self.pipeline.apply_neighbour_changes(now, out);
         let (affinity, cx) = &mut self.pipeline.split();
         if cx.routing.path_mtus.expire(now) {
-            cx.flows.connections.journal.push(Change::Table);
+            cx.flows.journal(Change::Table);
         }
         self.announcer.expire(now);
         cx.flows.fragments.expire(now);

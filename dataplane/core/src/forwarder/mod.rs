@@ -108,13 +108,13 @@ impl Forwarder {
 
     /// Returns the number of connections in the table, including pending ones.
     pub const fn connections(&self) -> usize {
-        self.pipeline.flows.connections.entries.len()
+        self.pipeline.flows.connections.entries().len()
     }
 
     /// Returns the connection counts by virtual service and server. An ATM that is not active
     /// cannot tell open connections from closed ones, so it counts all of them as idle.
     pub fn loads(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
-        let mut loads = self.pipeline.flows.connections.loads.all();
+        let mut loads = self.pipeline.flows.connections.counts().loads.all();
         if self.pipeline.gate.lease().is_none() {
             for load in loads.values_mut() {
                 load.idle += std::mem::take(&mut load.live);
@@ -139,7 +139,7 @@ impl Forwarder {
     /// Lists the connections in `count` table entries, except ECMP connections that only other ATMs
     /// forward. Start with `from` = 0. A connection that opens between two calls may be missed.
     pub fn list_connections(&self, from: usize, count: usize) -> crate::Listing {
-        self.pipeline.flows.connections.entries.list(from, count)
+        self.pipeline.flows.connections.entries().list(from, count)
     }
 
     /// Returns the MAC address of a next hop towards servers, if it is resolved.
@@ -153,30 +153,27 @@ impl Forwarder {
 
     /// Returns the number of connections that are waiting for their sync record.
     pub const fn pending(&self) -> usize {
-        self.pipeline.flows.connections.backlog.pending
+        self.pipeline.flows.connections.counts().backlog.pending
     }
 
     /// Returns the number of connections that went to their hashed server and have no committed
     /// record.
     pub const fn unrecorded(&self) -> usize {
-        self.pipeline.flows.connections.unrecorded.len()
+        self.pipeline.flows.connections.counts().unrecorded.len()
     }
 
     /// Returns [`unrecorded`](Self::unrecorded) for each service that has such connections.
     pub fn unrecorded_by_service(&self) -> BTreeMap<VirtualServiceId, u32> {
         let services = self.pipeline.routing.table.services().iter();
-        let counts = services.map(|it| {
-            (
-                it.id,
-                self.pipeline.flows.connections.unrecorded.count(it.id),
-            )
-        });
+        let unrecorded = &self.pipeline.flows.connections.counts().unrecorded;
+        let counts = services.map(|it| (it.id, unrecorded.count(it.id)));
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
     /// Returns the services whose `auto` scheduler currently works like `maglev`.
     pub fn hashing(&self, now: Instant) -> BTreeSet<VirtualServiceId> {
-        let is_log_slow = self.pipeline.flows.connections.backlog.is_log_slow(now);
+        let backlog = &self.pipeline.flows.connections.counts().backlog;
+        let is_log_slow = backlog.is_log_slow(now);
         let services = self.pipeline.routing.table.services().iter();
         let hashing = services.filter(|service| {
             service.hashing.role != AddressRole::None
@@ -301,44 +298,27 @@ impl Forwarder {
             return result.unwrap_or_else(Verdict::Drop);
         }
         if !for_vip || !(to_us || link.destination.is_group()) {
+            let (routing, counters) = (&mut pipeline.routing, &mut pipeline.counters);
             if to_us && let Some(atm) = ping::reply_source(packet) {
-                let nic = pipeline.routing.ifaces.get_mut(iface);
-                nic.loss.record_ping_reply(atm);
+                routing.ifaces.get_mut(iface).loss.record_ping_reply(atm);
             } else if to_us
-                && pipeline.routing.learn_path_mtu(
-                    &mut pipeline.counters,
-                    source,
-                    destination,
-                    frame,
-                    packet,
-                    now,
-                )
+                && routing.learn_path_mtu(counters, source, destination, frame, packet, now)
             {
-                pipeline.flows.connections.journal.push(Change::Table);
+                pipeline.flows.journal(Change::Table);
             }
             return Verdict::Host;
         }
-        if let Some(vip) = destination
-            && pipeline.routing.table.is_floating(vip)
-            && pipeline
-                .gate
-                .check_role(&pipeline.routing.table, vip, now)
-                .is_ok()
-            && self
-                .host_traffic
-                .includes(&pipeline.routing.table, vip, packet)
+        let (routing, counters) = (&mut pipeline.routing, &mut pipeline.counters);
+        let (gate, table) = (&pipeline.gate, &routing.table);
+        let role = destination.map_or(Ok(()), |vip| gate.check_role(table, vip, now));
+        if let Some(vip) = destination.filter(|vip| table.is_floating(*vip) && role.is_ok())
+            && self.host_traffic.includes(table, vip, packet)
         {
             return Verdict::Host;
         }
-        if pipeline.routing.ifaces.get(iface).neighbours.is_flooded()
-            && let Some(source) = source
-        {
-            pipeline
-                .routing
-                .solicit_sender(&mut pipeline.counters, source, frame, now, out);
+        if let Some(source) = source.filter(|_| routing.ifaces.get(iface).neighbours.is_flooded()) {
+            routing.solicit_sender(counters, source, frame, now, out);
         }
-        let table = &pipeline.routing.table;
-        let role = destination.map_or(Ok(()), |vip| pipeline.gate.check_role(table, vip, now));
         let decided = match role.and_then(|()| pipeline.gate.permit(now, out)) {
             Ok(mut permit) => pipeline.handle_vip_packet(frame, packet, now, &mut permit),
             Err(fenced) => pipeline.relay_vip_frame(frame, packet, fenced, now, out),

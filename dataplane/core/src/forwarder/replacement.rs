@@ -101,7 +101,7 @@ impl Forwarder {
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
         let (affinity, cx) = &mut self.pipeline.split();
         self.offloader.restart(cx);
-        if (with.step, with.next) == (0, 0) && cx.flows.connections.unrecorded.len() > 0 {
+        if (with.step, with.next) == (0, 0) && cx.flows.connections.counts().unrecorded.len() > 0 {
             // Unrecorded connections are about to lose their entries. Mark every service as having
             // untracked connections, because the service IDs may have changed.
             for service in cx.routing.table.services_mut() {
@@ -149,7 +149,7 @@ impl FlowTracker {
         with: &mut Replacement,
         now: Instant,
     ) -> bool {
-        let ids = self.connections.entries.slice(with.next, SLICE);
+        let ids = self.connections.entries().slice(with.next, SLICE);
         with.next += SLICE;
         let (connections, is_last) = (&mut self.connections, ids.len() < SLICE);
         match step {
@@ -162,7 +162,7 @@ impl FlowTracker {
                 }
             }
             ReplaceStep::CountClients => ids.for_each(|id| connections.count_for_sticky(id, now)),
-            ReplaceStep::ForgetClients => return connections.sticky.forget_some(SLICE),
+            ReplaceStep::ForgetClients => return connections.sticky_mut().forget_some(SLICE),
             ReplaceStep::Connections => {
                 for _ in 0..SLICE {
                     let Some((key, record)) = with.connections.next() else {
@@ -200,7 +200,7 @@ impl FlowTracker {
                     let Some((key, server)) = with.clients.next() else {
                         return true;
                     };
-                    connections.sticky.adopt(key, server, now);
+                    connections.sticky_mut().adopt(key, server, now);
                 }
                 return false;
             }
@@ -217,28 +217,25 @@ impl FlowTracker {
         now: Instant,
     ) {
         let flow = Flow::from_key(key);
-        let id = if self.connections.owners.of(key.service) != ExpiryOwner::Local {
-            let (connections, protocol) = (&mut self.connections, table.protocol_of(flow));
-            match connections.find_current(flow) {
-                Some(id) => {
-                    connections.apply_ecmp(id, (binding, users), now);
-                    connections.restart_for_others(id, now);
-                    Some(id)
-                }
-                None => connections.adopt_ecmp(flow, protocol, (binding, users), now),
-            }
-        } else if let Some(id) = self.connections.find(flow) {
+        let (connections, record) = (&mut self.connections, (binding, users));
+        let is_local = connections.owners().of(key.service) == ExpiryOwner::Local;
+        let found = match is_local {
+            true => connections.find(flow),
+            false => connections.find_current(flow),
+        };
+        let id =
+            found.or_else(|| connections.adopt(flow, table.protocol_of(flow), record, false, now));
+        if let Some(id) = found.filter(|_| is_local) {
             self.drop_held_of(counters, id, self.flow_labels(flow), DropReason::NotActive);
             self.connections.confirm(id, binding, now);
             self.connections.set_binding(id, binding);
-            Some(id)
-        } else {
-            let protocol = table.protocol_of(flow);
-            self.connections.adopt(flow, protocol, binding, false, now)
-        };
+        } else if let Some(id) = found {
+            connections.apply_ecmp(id, record, now);
+            connections.restart_for_others(id, now);
+        }
         match id {
             Some(id) => {
-                self.connections.entries[id].users = users;
+                self.connections.set_users(id, users);
                 self.link(table, counters, id);
             }
             None => counters.count_event(Event::RecordIgnored),

@@ -86,14 +86,14 @@ impl Offloader {
         if self.phase != Phase::Empty {
             self.phase = Phase::Clearing;
         }
-        cx.flows.connections.journal.restart(false);
+        cx.flows.connections.journal_mut().restart(false);
         self.unwritten.clear();
         self.lacks_service = false;
     }
 
     /// Takes note of the table that has just been installed.
     pub(crate) fn follow_table(&mut self, cx: &mut Context<'_>, old: &ServiceTable) {
-        let (journal, mut has_other_keys) = (&mut cx.flows.connections.journal, false);
+        let (journal, mut has_other_keys) = (cx.flows.connections.journal_mut(), false);
         for service in cx.routing.table.services() {
             let end = (service.vip, service.protocol);
             let before = journal.set_service(service.id, end);
@@ -172,11 +172,11 @@ impl Offloader {
             .cache
             .remove_outdated(|key| maps.set_route(key, None));
         let Some(epoch) = self.advance(cx, in_doubt, maps, now) else {
-            (in_doubt.changed, cx.flows.connections.sticky.changed) = (None, None);
+            (in_doubt.changed, cx.flows.connections.sticky_mut().changed) = (None, None);
             self.watched.clear();
             return 0;
         };
-        let mut changes = cx.flows.connections.journal.take();
+        let mut changes = cx.flows.connections.journal_mut().take();
         let doubted = in_doubt.changed.replace(Vec::new()).into_iter().flatten();
         changes.extend(doubted.map(|flow| Change::Binding(Half::Requests(flow))));
         if self.next_try <= now {
@@ -208,8 +208,8 @@ impl Offloader {
         let lease = cx.gate.lease().filter(|_| !cx.gate.is_loading)?;
         let connections = &mut cx.flows.connections;
         if self.phase == Phase::Empty {
-            connections.journal.restart(true);
-            connections.journal.push(Change::Routes);
+            connections.journal_mut().restart(true);
+            connections.journal_mut().push(Change::Routes);
             self.unwritten = in_doubt.keys().map(Half::Requests).collect();
             self.phase = Phase::Loading(0);
         }
@@ -248,7 +248,8 @@ impl Offloader {
                 self.routes.remove_through(*address, maps);
             }
         }
-        let clients = cx.flows.connections.sticky.changed.replace(Vec::new());
+        let sticky = cx.flows.connections.sticky_mut();
+        let clients = sticky.changed.replace(Vec::new());
         for client in clients.into_iter().flatten() {
             // A sweep must see each connection that has relied on the rule.
             if self.rules.check_client(cx, client, maps) {

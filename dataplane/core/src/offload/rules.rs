@@ -217,7 +217,7 @@ fn network_length(routing: &Routing, service: &CompiledService, client: IpAddr) 
 /// Returns the server to which a sticky client's new connections go without a record.
 fn sticky_server(cx: &Context<'_>, flow: Flow) -> Option<ServerId> {
     let server = cx.service(flow).ok()?.hashing.stable(flow);
-    server.filter(|it| cx.flows.connections.sticky.is_recorded(flow, *it))
+    server.filter(|it| cx.flows.connections.sticky().is_recorded(flow, *it))
 }
 
 /// Returns whether a server's replies could also be those of another service's untracked

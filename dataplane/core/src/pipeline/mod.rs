@@ -95,7 +95,8 @@ impl Pipeline {
 
     #[inline(always)]
     pub(crate) fn is_ecmp(&self, flow: Flow) -> bool {
-        self.routing.table.has_ecmp && self.flows.connections.owners.slot(flow.service()).is_some()
+        let owners = self.flows.connections.owners();
+        owners.has_ecmp && owners.slot(flow.service()).is_some()
     }
 
     pub(crate) fn handle_vip_packet<S: Sink>(

@@ -44,13 +44,10 @@ impl Pipeline {
                 self.counters.count_event(Event::UnresolvedDiscarded);
             }
             if changes.has_moved {
-                self.flows.connections.journal.push(Change::Routes);
+                self.flows.journal(Change::Routes);
             }
             for client in changes.moved_clients {
-                self.flows
-                    .connections
-                    .journal
-                    .push(Change::Neighbour(client));
+                self.flows.journal(Change::Neighbour(client));
             }
         }
     }

@@ -73,7 +73,7 @@ impl Pipeline {
         let (affinity, cx) = &mut self.split();
         let has_evicted = cx.flows.make_room(service, cx.counters, now, &mut permit);
         let (table, connections) = (&cx.routing.table, &cx.flows.connections);
-        connections.admit(service, has_evicted)?;
+        connections.counts().admit(service, has_evicted)?;
         connections.admit_pending(service)?;
         let (exclusive, port) = (&mut affinity.exclusive, segment.source_port);
         let (nat, end) = (&mut exclusive.nat, (to, segment.destination_port));

@@ -18,9 +18,9 @@ impl Pipeline {
         let &Reported { flow, server, .. } = report;
         let (segment, cx) = (&report.segment, &mut self.context());
         let mut known = cx.flows.connections.find(flow);
-        let (mut is_bound, unchanged) = (report.is_new, cx.flows.connections.journal.len());
+        let (mut is_bound, unchanged) = (report.is_new, cx.flows.connections.journal().len());
         if !report.is_reply && known.is_some_and(|id| cx.remove_reused_hashed(id, segment)) {
-            cx.flows.connections.journal.truncate(unchanged);
+            cx.flows.connections.journal_mut().truncate(unchanged);
             (known, is_bound) = (None, true);
         }
         match known {
@@ -60,14 +60,14 @@ impl Pipeline {
             cx.flows
                 .make_room(flow.service(), cx.counters, now, &mut permit);
         }
-        let unchanged = cx.flows.connections.journal.len();
+        let unchanged = cx.flows.connections.journal().len();
         let Ok(id) = cx.open_hashed(flow, server, &report.segment, now) else {
             affinity.exclusive.note_overflow(cx, flow, now);
             return self.rebind(flow, server);
         };
         cx.link(id);
         if is_bound {
-            cx.flows.connections.journal.truncate(unchanged);
+            cx.flows.connections.journal_mut().truncate(unchanged);
         }
     }
 
@@ -86,7 +86,7 @@ impl Pipeline {
     pub(crate) fn rebind(&mut self, flow: Flow, server: ServerId) {
         let replies = nat::reverse_key(&self.routing.table, flow, server.into()).map(Half::Replies);
         for half in std::iter::once(Half::Requests(flow)).chain(replies) {
-            self.flows.connections.journal.push(Change::Binding(half));
+            self.flows.journal(Change::Binding(half));
         }
     }
 }

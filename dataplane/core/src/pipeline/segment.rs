@@ -208,7 +208,7 @@ impl Pipeline {
         if packet.frame.is_local() {
             self.flows.connections.set_local(id);
         }
-        let sticky = &mut self.flows.connections.sticky;
+        let sticky = self.flows.connections.sticky_mut();
         sticky.set(flow, opening.binding.server, false, true, packet.now);
         match opening.holds {
             true => Ok(Verdict::Held),

@@ -136,7 +136,8 @@ impl Context<'_> {
         now: Instant,
     ) -> Result<u32, DropReason> {
         self.note_first_packet(flow, now)?;
-        self.flows.connections.admit(flow.service(), false)?;
+        let counts = self.flows.connections.counts();
+        counts.admit(flow.service(), false)?;
         let owner = (flow, hashed_server.into());
         self.open(owner, first, SyncState::Hashed, None, now)
     }
@@ -147,7 +148,7 @@ impl Context<'_> {
         flow: Flow,
         now: Instant,
     ) -> Result<Scheduling, DropReason> {
-        let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
+        let is_log_slow = self.flows.connections.counts().backlog.is_log_slow(now);
         let hashing = &mut self.service_mut(flow)?.hashing;
         Ok(hashing.note_first_packet(is_log_slow, now))
     }
@@ -163,16 +164,14 @@ impl Context<'_> {
         quota: &mut Limiter,
         now: Instant,
     ) -> Option<u32> {
-        let has_room = self.flows.connections.has_spare_capacity();
+        let has_room = self.flows.connections.counts().has_spare_capacity();
         if !has_room || (syn.is_none() && !quota.take(now)) {
             return None;
         }
         let service = self.service_mut(flow).ok()?;
         service.hashing.restart_scan();
-        let id = self
-            .flows
-            .connections
-            .adopt_hashed(flow, hashed_server, syn, now);
+        let connections = &mut self.flows.connections;
+        let id = connections.adopt_hashed(flow, hashed_server, syn, now);
         self.link(id);
         self.counters.count_event(Event::ConnectionAdopted);
         self.count_opened(flow, hashed_server);
@@ -190,7 +189,7 @@ impl Context<'_> {
         let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
         if shows_life && let Ok(service) = self.service_mut(flow) {
             service.hashing.note_untracked(now);
-            self.flows.connections.sticky.refresh(flow, now);
+            self.flows.connections.sticky_mut().refresh(flow, now);
         }
     }
 

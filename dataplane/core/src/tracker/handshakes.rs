@@ -33,14 +33,14 @@ impl Context<'_> {
             SegmentKind::Syn if entry.is_busy(now) => None,
             SegmentKind::Syn => {
                 let should_move = service.note_repeat(flow, server, now) && may_move;
-                let sticks = connections.sticky.has_completed_handshake(flow)
+                let sticks = connections.sticky().has_completed_handshake(flow)
                     && !service.outliers.releases_sticky_clients(server, now);
                 // Do not move a connection while its sync record is in flight, or that record could
                 // be committed after the one for the new server.
                 if !should_move || sticks || entry.record.is_requested() {
                     return None;
                 }
-                let load = |server| connections.loads.live(flow.service(), server);
+                let load = |server| connections.counts().loads.live(flow.service(), server);
                 let other = service.pick_for_trial((flow.client(), flow.port()), load, now)?;
                 service.outliers.begin_trial(flow, server, now);
                 Some(other)

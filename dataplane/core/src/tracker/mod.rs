@@ -19,7 +19,7 @@ use model::planted::{self, Bug};
 use self::lost_handshakes::LostHandshakes;
 use self::server_sockets::SocketLists;
 use self::switchover::SwitchoverQueue;
-use crate::conntrack::{Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner};
+use crate::conntrack::{Change, Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner};
 use crate::flow::Flow;
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
@@ -120,6 +120,12 @@ impl FlowTracker {
         self.connections.touch_reverse(id, segment.kind, now);
     }
 
+    /// Notes a change that the kernel's fast path must follow.
+    #[inline]
+    pub(crate) fn journal(&mut self, change: Change) {
+        self.connections.journal_mut().push(change);
+    }
+
     /// Returns the service and the server of a connection.
     pub(crate) fn flow_labels(&self, flow: Flow) -> FlowLabels {
         let entry = self.connections.get(flow);
@@ -167,15 +173,15 @@ impl FlowTracker {
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
         let entry = &self.connections[id];
-        if entry.is_half_open() && entry.is_unrecorded() && self.connections.journal.is_on() {
+        if entry.is_half_open() && entry.is_unrecorded() && self.connections.journal().is_on() {
             self.lost_handshakes.insert(entry.flow, now);
         }
         if entry.record.is_local() {
             self.connections.remove(id);
             return true;
         }
-        let (key, seen) = (entry.flow.key(), self.connections.owners.hashing_version);
-        let asked = match self.connections.owners.release_request(entry) {
+        let (key, seen) = (entry.flow.key(), self.connections.owners().hashing_version);
+        let asked = match self.connections.owners().release_request(entry) {
             Some(leave) => permit.share(key, leave, seen),
             None => permit.close(key),
         };
@@ -196,20 +202,20 @@ impl FlowTracker {
         out: &mut S,
     ) {
         let mut budget = EXPIRE_BATCH;
-        while let Some(expired) = self.connections.sticky.next_due(now, &mut budget) {
+        while let Some(expired) = self.connections.sticky_mut().next_due(now, &mut budget) {
             let key = expired.key;
-            let is_ours = self.connections.owners.of(key.service) == ExpiryOwner::Local;
+            let is_ours = self.connections.owners().of(key.service) == ExpiryOwner::Local;
             match gate.permit(now, out) {
                 // The assignment was never replicated, so it can be removed locally.
-                _ if !expired.recorded => self.connections.sticky.forget(key),
+                _ if !expired.recorded => self.connections.sticky_mut().forget(key),
                 // The client is removed later, when the unstick record is committed.
                 Ok(mut permit) if is_ours => {
                     let _no_room_yet = !permit.change_client(ConnectionChange::Unstick(key));
                 }
                 // Only the active ATM sees traffic, so only it expires clients.
                 Ok(_) | Err(_) => {
-                    let persist = self.connections.sticky.persist(key);
-                    self.connections.sticky.ask_again(key, persist, now);
+                    let persist = self.connections.sticky().persist(key);
+                    self.connections.sticky_mut().ask_again(key, persist, now);
                 }
             }
         }
@@ -239,7 +245,7 @@ impl FlowTracker {
                 Err(_) => false,
             };
             match event {
-                _ if !ended => self.connections.timers.postpone_sweep(now),
+                _ if !ended => self.connections.timers_mut().postpone_sweep(now),
                 Some(event) => counters.count_event(event),
                 None => {}
             }
@@ -256,7 +262,7 @@ impl FlowTracker {
             if let Some((is_listed, _)) = self.socket_lists.look_up(table, &self.connections[id]) {
                 self.connections.set_listed(id, is_listed);
             }
-            if self.connections.journal.is_on() && !may_bypass(table, &self.connections[id]) {
+            if self.connections.journal().is_on() && !may_bypass(table, &self.connections[id]) {
                 self.connections.rebind(id);
             }
         }

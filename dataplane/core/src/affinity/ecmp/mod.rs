@@ -215,7 +215,7 @@ impl Ecmp {
                 cx.adopt(flow, hashed_server, None, &mut self.adoptions, now)
             };
         }
-        cx.flows.connections.journal.push(Change::Hashed(flow));
+        cx.flows.journal(Change::Hashed(flow));
         cx.flows.make_room(flow.service(), cx.counters, now, permit);
         let id = cx.open_hashed(flow, hashed_server, segment, now).ok();
         if let (None, Ok(service)) = (id, cx.service_mut(flow)) {
@@ -245,7 +245,7 @@ impl Ecmp {
         match wait.intent {
             Intent::Open => cx.flows.connections.admit_pending(flow.service())?,
             Intent::Move | Intent::Trial(_) | Intent::Known | Intent::Unknown => {
-                cx.flows.connections.held.admit(flow.service())?
+                cx.flows.connections.held().admit(flow.service())?
             }
         }
         let proposal = proposal(cx, flow, wait.intent, recorded, now)?;
@@ -260,7 +260,7 @@ impl Ecmp {
                 if wait.intent != Intent::Unknown {
                     cx.flows.make_room(flow.service(), cx.counters, now, permit);
                 }
-                cx.flows.connections.admit_ecmp(flow.service())?;
+                cx.flows.connections.counts().admit_ecmp()?;
             }
             let service = cx.routing.table.service_of(flow.service())?;
             let server = proposal
@@ -354,7 +354,7 @@ pub(crate) fn postpone_hash_commit<S: Sink>(
     now: Instant,
     permit: &mut TxPermit<'_, S>,
 ) {
-    let seen = cx.flows.connections.owners.hashing_version;
+    let seen = cx.flows.connections.owners().hashing_version;
     if let Ok(service) = cx.service_mut(flow)
         && service.hashing.current(flow) != service.hashing.stable(flow)
     {

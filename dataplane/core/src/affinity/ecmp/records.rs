@@ -129,7 +129,10 @@ impl Ecmp {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
-        let (waits, seen) = (&mut self.waits, cx.flows.connections.owners.hashing_version);
+        let (waits, seen) = (
+            &mut self.waits,
+            cx.flows.connections.owners().hashing_version,
+        );
         let ticket = waits.last_ticket.wrapping_add(1);
         if let (Some(wait), Some(proposal)) = (waits.by_flow.get_mut(&flow), proposal)
             && permit.share(flow.key(), EcmpChange::Acquire { proposal, ticket }, seen)
@@ -221,7 +224,7 @@ impl Ecmp {
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Resolution> {
-        let own = cx.flows.connections.owners.slot(flow.service());
+        let own = cx.flows.connections.owners().slot(flow.service());
         match change {
             EcmpChange::Record(binding, users) => apply_record(cx, flow, (binding, users), now),
             EcmpChange::Reply {
@@ -305,7 +308,7 @@ pub(crate) fn apply_record(
     if let Some(id) = connections.find_current(flow) {
         connections.apply_ecmp(id, record, now);
     } else if connections
-        .adopt_ecmp(flow, protocol, record, now)
+        .adopt(flow, protocol, record, false, now)
         .is_none()
     {
         cx.counters.count_event(Event::RecordIgnored);

@@ -188,7 +188,7 @@ impl InDoubt {
             // Do not repeat the request while the log is stalled: the last close record is delayed,
             // not lost.
             let is_in_flight = doubt.is_closing && self.last_commit <= doubt.since;
-            let is_ours = connections.owners.of(flow.service()) == ExpiryOwner::Local;
+            let is_ours = connections.owners().of(flow.service()) == ExpiryOwner::Local;
             if !is_ours || is_in_flight || now < doubt.since + PATIENCE {
                 continue;
             }

@@ -119,7 +119,7 @@ impl Exclusive {
         let Abandoned::One(server) = self.in_doubt.abandoned(flow) else {
             return None;
         };
-        let (service, sticky) = (cx.service(flow).ok()?, &cx.flows.connections.sticky);
+        let (service, sticky) = (cx.service(flow).ok()?, cx.flows.connections.sticky());
         let is_free = sticky.server(flow).is_none_or(|it| it == server);
         (service.replication == Replication::Async && service.takes(server) && is_free)
             .then_some(server)
@@ -154,7 +154,8 @@ impl Exclusive {
         }
         if before.is_none() {
             let has_evicted = cx.flows.make_room(flow.service(), cx.counters, now, permit);
-            cx.flows.connections.admit(flow.service(), has_evicted)?;
+            let counts = cx.flows.connections.counts();
+            counts.admit(flow.service(), has_evicted)?;
         }
         if holds && !self.in_doubt.has_capacity_for(flow) {
             return Err(DropReason::PendingFull);
@@ -201,7 +202,7 @@ impl Exclusive {
         let is_other = |address| address != flow.client();
         (!self.in_doubt.contains(flow) || planted::is(Bug::HashedDespiteRecord))
             && table.server(server).is_ok_and(|it| is_other(it.address))
-            && (connections.sticky.is_recorded(flow, server)
+            && (connections.sticky().is_recorded(flow, server)
                 || planted::is(Bug::HashedBeforeBinding))
             && !nat::is_taken(table, connections, flow, server, packet.now)
     }

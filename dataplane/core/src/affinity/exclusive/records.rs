@@ -2,6 +2,7 @@
 
 use conf::Replication;
 use model::Instant;
+use model::connections::ecmp::RefSet;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionChange};
 use model::ids::VirtualServiceId;
@@ -52,7 +53,7 @@ impl Exclusive {
             }
         }
         if record == SyncState::Hashed {
-            cx.flows.connections.journal.push(Change::Hashed(flow));
+            cx.flows.journal(Change::Hashed(flow));
         }
         let held = opening.holds.then_some(packet);
         let id = cx.open((flow, opening.binding), first, record, held, now)?;
@@ -75,9 +76,10 @@ impl Exclusive {
         let is_closing = self.in_doubt.apply_open(flow, now);
         let (table, connections) = (&cx.routing.table, &mut cx.flows.connections);
         let Some(id) = connections.find_current(flow) else {
-            let is_ours = connections.owners.of(flow.service()) == ExpiryOwner::Local;
+            let is_ours = connections.owners().of(flow.service()) == ExpiryOwner::Local;
             let first_hand = is_ours && cx.gate.check_lease(now).is_ok();
-            let id = connections.adopt(flow, table.protocol_of(flow), binding, first_hand, now);
+            let record = (binding, RefSet::EXCLUSIVE);
+            let id = connections.adopt(flow, table.protocol_of(flow), record, first_hand, now);
             if let Some(id) = id.filter(|_| is_closing && is_ours) {
                 connections.leave(id, now);
             }
@@ -129,7 +131,7 @@ impl Exclusive {
             // The record closes an older connection with the same key.
             return cx.flows.connections.reopened(id);
         }
-        let is_ours = cx.flows.connections.owners.of(flow.service()) == ExpiryOwner::Local;
+        let is_ours = cx.flows.connections.owners().of(flow.service()) == ExpiryOwner::Local;
         if is_ours && let Ok(mut permit) = cx.gate.permit(now, out) {
             if record == SyncState::Requested {
                 return;
@@ -156,7 +158,7 @@ impl Exclusive {
             cx.flows
                 .drop_pending(cx.counters, id, DropReason::RecordRefused);
             self.abandon(&mut cx.flows.connections, id);
-            cx.flows.connections.backlog.note_refusal(now);
+            cx.flows.connections.counts_mut().backlog.note_refusal(now);
         } else if entry.record.is_requested() {
             self.in_doubt
                 .note_abandoned(entry.flow, entry.binding.server, now);
@@ -172,13 +174,13 @@ impl Exclusive {
     /// held packets.
     pub(crate) fn abandon(&mut self, connections: &mut Connections, id: u32) {
         let ((flow, binding), record) = (connections[id].owner(), connections[id].record);
-        if record.is_recorded() && connections.owners.of(flow.service()) == ExpiryOwner::Local {
-            connections.leave(id, connections.latest);
+        if record.is_recorded() && connections.owners().of(flow.service()) == ExpiryOwner::Local {
+            connections.leave(id, connections.latest());
         } else {
             connections.abandon_keeping_record(id);
         }
         self.in_doubt
-            .note_abandoned(flow, binding.server, connections.latest);
+            .note_abandoned(flow, binding.server, connections.latest());
     }
 
     /// Abandons the close records in flight for services whose epoch has ended. Restores the
@@ -196,9 +198,12 @@ impl Exclusive {
                 continue;
             }
             let connections = &mut cx.flows.connections;
-            let protocol = cx.routing.table.protocol_of(flow);
+            let (protocol, record) = (
+                cx.routing.table.protocol_of(flow),
+                (binding, RefSet::EXCLUSIVE),
+            );
             if connections.find(flow).is_none()
-                && let Some(id) = connections.adopt(flow, protocol, binding, false, now)
+                && let Some(id) = connections.adopt(flow, protocol, record, false, now)
             {
                 cx.link(id);
             }
@@ -250,12 +255,12 @@ pub(crate) fn record_reuse<S: Sink>(
     // If the log is stuck, the update follows in the background: serving the client comes first.
     let must_reopen = entry.is_recorded_as_closed()
         && !was_open
-        && !connections.backlog.is_log_slow(packet.now)
+        && !connections.counts().backlog.is_log_slow(packet.now)
         && !planted::is(Bug::ReuseNotRecorded);
-    let must_stick = !was_open && !connections.sticky.is_recorded(flow, binding.server);
+    let must_stick = !was_open && !connections.sticky().is_recorded(flow, binding.server);
     if must_stick {
         connections
-            .sticky
+            .sticky_mut()
             .set(flow, binding.server, false, true, packet.now);
     } else if record == SyncState::Committed && !must_reopen {
         return Ok(false);
@@ -268,7 +273,7 @@ pub(crate) fn record_reuse<S: Sink>(
         }
         Replication::Async | Replication::None => return Ok(false),
     }
-    connections.held.admit(flow.service())?;
+    connections.held().admit(flow.service())?;
     if !request_open(cx, flow, binding, permit) {
         return Err(DropReason::ReplicatorFull);
     }
@@ -288,7 +293,7 @@ pub(crate) fn stick_again<S: Sink>(
     now: Instant,
     permit: &mut TxPermit<'_, S>,
 ) -> Result<(), DropReason> {
-    let sticky = &mut cx.flows.connections.sticky;
+    let sticky = cx.flows.connections.sticky_mut();
     if sticky.server(flow).is_none() && !sticky.is_recorded(flow, binding.server) {
         sticky.set(flow, binding.server, false, true, now);
         sticky.complete_handshake(flow);
@@ -308,7 +313,7 @@ fn request_open<S: Sink>(
     binding: Binding,
     permit: &mut TxPermit<'_, S>,
 ) -> bool {
-    let (sticky, server) = (&cx.flows.connections.sticky, binding.server);
+    let (sticky, server) = (cx.flows.connections.sticky(), binding.server);
     if let (Some(key), Ok(service)) = (sticky.key_to_bind(flow, server), cx.service(flow))
         && service.hashing.agreed().has_client_servers()
     {
@@ -336,9 +341,7 @@ fn bind_client(cx: &mut Context<'_>, flow: Flow, binding: Binding, is_open: bool
         .service(flow)
         .is_ok_and(|it| it.hashing.agreed().has_client_servers());
     if !has_hashing || planted::is(Bug::LateRecordBinds) {
-        cx.flows
-            .connections
-            .sticky
-            .set(flow, binding.server, true, is_open, now);
+        let sticky = cx.flows.connections.sticky_mut();
+        sticky.set(flow, binding.server, true, is_open, now);
     }
 }

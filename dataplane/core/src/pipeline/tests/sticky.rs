@@ -90,7 +90,7 @@ fn end(rig: &mut Rig, port: u16) {
 }
 
 fn sticky_clients(rig: &Rig) -> usize {
-    rig.forwarder.pipeline.flows.connections.sticky.len()
+    rig.forwarder.pipeline.flows.connections.sticky().len()
 }
 
 fn network() -> StickyKey {
@@ -302,7 +302,12 @@ fn the_replicated_state_agrees() {
     for (key, server) in known {
         let flow = crate::flow::Flow::new(key.client, 1, key.service, QUORUM);
         assert_eq!(
-            rig.forwarder.pipeline.flows.connections.sticky.server(flow),
+            rig.forwarder
+                .pipeline
+                .flows
+                .connections
+                .sticky()
+                .server(flow),
             Some(server)
         );
     }

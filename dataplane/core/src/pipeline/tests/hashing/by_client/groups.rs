@@ -52,7 +52,7 @@ impl Cluster {
 
     fn sticky_clients(&self) -> [usize; 3] {
         let [active, backup] = &self.atms;
-        let known = |atm: &Rig| atm.forwarder.pipeline.flows.connections.sticky.len();
+        let known = |atm: &Rig| atm.forwarder.pipeline.flows.connections.sticky().len();
         [self.state.sticky().len(), known(active), known(backup)]
     }
 }
