@@ -113,7 +113,7 @@ impl Writes {
 fn is_taken(cx: &Context<'_>, in_doubt: &InDoubt, flow: Flow, tuple: &FiveTuple) -> bool {
     let (table, to) = (&cx.routing.table, tuple.destination);
     let owner = table.find_service(to.ip(), tuple.protocol, to.port());
-    let owner = owner.and_then(|at| table.service(at)).map(|it| it.id);
+    let owner = owner.map(|it| it.id);
     let mut others = table
         .former_services(to.ip(), tuple.protocol, to.port())
         .chain(owner);

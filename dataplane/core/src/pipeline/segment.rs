@@ -228,7 +228,6 @@ impl Pipeline {
         opens: bool,
     ) -> Result<Flow, DropReason> {
         let service = self.routing.table.find_service(vip.0, protocol, vip.1);
-        let service = service.and_then(|at| self.routing.table.service(at));
         let mut flow = service.map(|service| Flow::new(client.0, client.1, service.id, vip.1));
         if self.routing.table.has_former_ports() && !opens {
             flow = self

@@ -2,9 +2,10 @@
 
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::time::Duration;
 
-use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
+use conf::{ForwardingMethod, Ports, Protocol};
 use dataplane_wire::icmp;
 use model::connections::sticky::StickyKey;
 use model::ha::ownership::AddressRole;
@@ -23,6 +24,7 @@ use crate::table::lists::ServerLists;
 use crate::table::networks::NetworkSet;
 use crate::{
     AwaitingFirewall, DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer, Roles,
+    VirtualService,
 };
 
 /// Port ranges up to this length are stored as single ports, which are found faster.
@@ -78,15 +80,11 @@ pub(crate) struct ServiceTable {
     servers_at: IdIndex,
 }
 
-/// A [`VirtualService`](crate::VirtualService) with its scheduler.
+/// A [`VirtualService`] with its scheduler.
 #[derive(Debug)]
 pub(crate) struct CompiledService {
-    pub(crate) id: VirtualServiceId,
-    pub(crate) vip: IpAddr,
-    pub(crate) protocol: Protocol,
-    pub(crate) ports: Ports,
-    pub(crate) server_port: Option<u16>,
-    scheduler: Scheduler,
+    /// Its lists of servers are sorted by ID.
+    config: VirtualService,
     /// `share` in configuration order.
     pub(super) listed: SharedList<(ServerId, u16)>,
     /// Until this time, a connection that reuses the ports of a closed one is scheduled anew. A
@@ -94,55 +92,41 @@ pub(crate) struct CompiledService {
     pub(crate) reschedules_until: Instant,
     /// The number of servers in `share` with a weight above 0.
     pub(super) weighted_count: usize,
-    /// The configured servers, sorted.
-    pub(crate) offering: SharedList<ServerId>,
-    /// The healthy servers in rotation with their weights, sorted by ID. A server with weight 0
-    /// accepts only its sticky clients.
-    pub(super) share: SharedList<(ServerId, u16)>,
-    /// The healthy servers regardless of admin state, sorted.
-    serving: SharedList<ServerId>,
-    /// The servers whose connections are reset, sorted. Usually empty.
-    reset: SharedList<ServerId>,
     /// The servers whose firewall rules are not installed yet, sorted. Usually empty.
     pub(super) awaiting_firewall: Vec<ServerId>,
-    pub(crate) replication: Replication,
-    /// See [`VirtualService::outbound`](crate::VirtualService::outbound).
-    pub(crate) outbound: bool,
-    /// Set if each datagram is scheduled separately.
-    pub(crate) per_packet: bool,
-    /// Set if rejected packets get no reply.
-    pub(crate) silent: bool,
-    pub(crate) max_per_client: Option<u32>,
-    /// The clients that may open connections. Empty allows all.
-    pub(crate) allow: NetworkSet,
-    /// An additional allow list for ports that are not in `ports`. Empty allows all.
-    pub(crate) former_allow: NetworkSet,
     pub(super) picker: Picker,
     pub(crate) hashing: ServiceHashing,
     pub(super) slow_start: SlowStart,
-    pub(super) passive_checks: bool,
     pub(crate) outliers: Outliers,
     pub(crate) activity: Activity,
 }
 
 /// A [`RealServer`] with the index of its next hop in the neighbour table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct CompiledServer {
-    pub(crate) address: IpAddr,
-    pub(crate) method: ForwardingMethod,
-    /// The source address of packets to this server, if it uses full NAT.
-    pub(crate) source: Option<IpAddr>,
-    /// The port on which the server listens, if NAT replaces the port of the service.
-    pub(crate) port: Option<u16>,
-    pub(crate) next_hop: Option<Hop>,
+    config: RealServer,
     /// The interface of the server's next hop.
     pub(crate) iface: IfaceId,
     /// The next hop's index in the neighbour table of `iface`, or `None` if there is no next hop.
     pub(crate) neighbour: Option<usize>,
-    /// Set if the server is this host.
-    pub(crate) here: bool,
     /// Set if the server opens outbound connections through the ATM.
     pub(crate) uses_snat: bool,
+}
+
+impl Deref for CompiledService {
+    type Target = VirtualService;
+
+    fn deref(&self) -> &VirtualService {
+        &self.config
+    }
+}
+
+impl Deref for CompiledServer {
+    type Target = RealServer;
+
+    fn deref(&self) -> &RealServer {
+        &self.config
+    }
 }
 
 impl ServiceTable {
@@ -417,18 +401,16 @@ impl ServiceTable {
         gateways.find(|gateway| gateway.is_ipv4() == address.is_ipv4())
     }
 
-    /// Returns the index of the service at this address and port.
+    /// Returns the service at this address and port.
     pub(crate) fn find_service(
         &self,
         vip: IpAddr,
         protocol: Protocol,
         port: u16,
-    ) -> Result<usize, DropReason> {
+    ) -> Result<&CompiledService, DropReason> {
         let end = ServiceKey::new(vip, protocol, port);
         let found = self.by_port.get(&end).copied();
-        found
-            .or_else(|| self.in_range(end))
-            .ok_or(DropReason::NoService)
+        self.service(found.or_else(|| self.in_range(end)))
     }
 
     /// Returns the index of the service that has this port in one of its ranges.
@@ -472,8 +454,9 @@ impl ServiceTable {
         }
     }
 
-    pub(crate) fn service(&self, at: usize) -> Result<&CompiledService, DropReason> {
-        self.services.get(at).ok_or(DropReason::NoService)
+    fn service(&self, at: Option<usize>) -> Result<&CompiledService, DropReason> {
+        let service = at.and_then(|at| self.services.get(at));
+        service.ok_or(DropReason::NoService)
     }
 
     pub(crate) fn service_mut_of(
@@ -486,8 +469,7 @@ impl ServiceTable {
     }
 
     pub(crate) fn service_of(&self, id: VirtualServiceId) -> Result<&CompiledService, DropReason> {
-        let at = self.services_at.position(id.0);
-        self.service(at.ok_or(DropReason::NoService)?)
+        self.service(self.services_at.position(id.0))
     }
 
     /// Returns whether server packets from this address may pass through the ATM.
@@ -553,27 +535,21 @@ impl ServiceTable {
         if !self.has_nat() && !other.has_nat() {
             return true;
         }
-        let known_as = |server: &CompiledServer| {
+        let server = |it: &CompiledServer| {
             (
-                server.address,
-                server.method,
-                server.source,
-                server.port,
-                server.uses_snat,
+                it.id,
+                it.address,
+                it.method,
+                it.source,
+                it.port,
+                it.uses_snat,
             )
         };
-        let protocol = |it: &CompiledService| (it.id, it.protocol, it.server_port);
-        self.servers_at == other.servers_at
-            && self
-                .servers
-                .iter()
-                .map(known_as)
-                .eq(other.servers.iter().map(known_as))
-            && self
-                .services
-                .iter()
-                .map(protocol)
-                .eq(other.services.iter().map(protocol))
+        let service = |it: &CompiledService| (it.id, it.protocol, it.server_port);
+        let [ours, theirs] = [self, other].map(|it| it.servers.iter().map(server));
+        let has_same_servers = ours.eq(theirs);
+        let [ours, theirs] = [self, other].map(|it| it.services.iter().map(service));
+        has_same_servers && ours.eq(theirs)
     }
 
     pub(crate) fn has_tunnels(&self) -> bool {
@@ -771,11 +747,6 @@ pub(super) fn compile_services(
     previous: &ServiceTable,
     now: Instant,
 ) -> Vec<CompiledService> {
-    let before: ConfigMap<VirtualServiceId, &CompiledService> = previous
-        .services
-        .iter()
-        .map(|service| (service.id, service))
-        .collect();
     let mut tables =
         LookupTables::from_pickers(previous.services.iter().map(|service| &service.picker));
     for service in &previous.services {
@@ -784,96 +755,64 @@ pub(super) fn compile_services(
     for attached in &table.hash_tables {
         tables.keep(&attached.0);
     }
-    tables.set_addresses(
-        table
-            .servers
-            .iter()
-            .map(|server| (server.id, (server.address, server.port))),
-    );
+    let servers = table.servers.iter();
+    tables.set_addresses(servers.map(|it| (it.id, (it.address, it.port))));
     let mut lists = ServerLists::new(previous);
     // Lookup tables depend on server addresses, and a snapshot may reassign a server's ID.
     let keeps_addresses = table.servers.iter().all(|new| {
         let old = previous.server(new.id).ok();
         old.is_none_or(|old| (old.address, old.port) == (new.address, new.port))
     });
-    table
-        .services
-        .iter()
-        .map(|service| {
-            let listed = lists.shares.intern(&service.share);
-            let (share, weighted_count) = lists.sort_share(&listed);
-            let old = before.get(&service.id).copied();
-            let unchanged = old.filter(|old| {
-                keeps_addresses && old.scheduler == service.scheduler && old.listed == listed
-            });
-            let picker = match unchanged {
-                Some(old) => old.picker.clone(),
-                None => Picker::new(
-                    service.scheduler,
-                    &listed,
-                    old.map(|old| &old.picker),
-                    &mut tables,
-                ),
-            };
-            let awaiting_firewall = table.awaiting_firewall.servers.get(&service.id);
-            // By then each entry was reused or has expired, also one from before a failover.
-            let reschedules_until = old.map_or(Instant::BOOT, |old| match old.listed == listed {
-                true => old.reschedules_until,
-                false => now + OVER_MAX + table.connection_timeout,
-            });
-            let compiled = CompiledService {
-                reschedules_until,
-                id: service.id,
-                vip: service.vip,
-                protocol: service.protocol,
-                ports: service.ports.clone(),
-                server_port: service.server_port,
-                scheduler: service.scheduler,
-                listed,
+    let compile = |service: &VirtualService| {
+        let listed = lists.shares.intern(&service.share);
+        let (share, weighted_count) = lists.sort_share(&listed);
+        let old = previous.service_of(service.id).ok();
+        let is_same =
+            |old: &&CompiledService| old.scheduler == service.scheduler && old.listed == listed;
+        let before = old.map(|old| &old.picker);
+        let picker = match old.filter(is_same).filter(|_| keeps_addresses) {
+            Some(old) => old.picker.clone(),
+            None => Picker::new(service.scheduler, &listed, before, &mut tables),
+        };
+        let awaiting_firewall = table.awaiting_firewall.servers.get(&service.id);
+        // By then each entry was reused or has expired, also one from before a failover.
+        let reschedules_until = old.map_or(Instant::BOOT, |old| match old.listed == listed {
+            true => old.reschedules_until,
+            false => now + OVER_MAX + table.connection_timeout,
+        });
+        let is_silent_snat = service.outbound && table.silent_vips.contains(&service.vip);
+        let hashing = old.map(|old| &old.hashing);
+        let compiled = CompiledService {
+            config: VirtualService {
                 share,
-                weighted_count,
                 offering: lists.sort(&service.offering),
                 serving: lists.sort(&service.serving),
                 reset: lists.sort(&service.reset),
-                awaiting_firewall: awaiting_firewall.cloned().unwrap_or_default(),
-                replication: service.replication,
-                outbound: service.outbound,
-                per_packet: service.per_packet,
-                silent: service.silent
-                    || (service.outbound && table.silent_vips.contains(&service.vip)),
-                max_per_client: service.max_per_client,
-                allow: service.allow.clone(),
-                former_allow: service.former_allow.clone(),
-                picker,
-                hashing: ServiceHashing::new(
-                    service,
-                    table,
-                    old.map(|old| &old.hashing),
-                    &mut tables,
-                    now,
-                ),
-                slow_start: SlowStart::default(),
-                passive_checks: service.passive_checks,
-                outliers: Outliers::default(),
-                activity: old.map(|old| old.activity.clone()).unwrap_or_default(),
-            };
-            compiled.resume(service, old, table.unix_ms, now)
-        })
-        .collect()
+                silent: service.silent || is_silent_snat,
+                ..service.clone()
+            },
+            reschedules_until,
+            listed,
+            weighted_count,
+            awaiting_firewall: awaiting_firewall.cloned().unwrap_or_default(),
+            picker,
+            hashing: ServiceHashing::new(service, table, hashing, &mut tables, now),
+            slow_start: SlowStart::default(),
+            outliers: Outliers::default(),
+            activity: old.map(|old| old.activity.clone()).unwrap_or_default(),
+        };
+        compiled.resume(service, old, table.unix_ms, now)
+    };
+    table.services.iter().map(compile).collect()
 }
 
 fn compile_servers(table: &ForwardingTable, ifaces: &Ifaces) -> Vec<CompiledServer> {
     let position = |hop: Hop| ifaces.get(hop.iface).neighbours.position(hop.address);
     let with_snat: ConfigSet<ServerId> = table.snat_servers.iter().copied().collect();
     Vec::from_iter(table.servers.iter().map(|server| CompiledServer {
-        address: server.address,
-        method: server.method,
-        source: server.source,
-        port: server.port,
-        next_hop: server.next_hop,
+        config: server.clone(),
         iface: server.next_hop.map_or(IfaceId::FIRST, |hop| hop.iface),
         neighbour: server.next_hop.and_then(position),
-        here: server.here,
         uses_snat: with_snat.contains(&server.id),
     }))
 }
