@@ -67,7 +67,7 @@ pub use scheduler::hashing_table::HashingTable;
 pub use sink::Sink;
 pub use table::hash_tables::HashTables;
 pub use table::{
-    AwaitingFirewall, ForwardingTable, Limits, NetworkSet, NextHop, RealServer, Roles,
+    AwaitingFirewall, ForwardingTable, HostView, Limits, NetworkSet, NextHop, RealServer, Roles,
     VirtualService,
 };
 pub use tracker::server_sockets::ServerSockets;

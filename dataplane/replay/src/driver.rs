@@ -133,10 +133,15 @@ impl Replay {
         let names = &setup.interfaces;
         let sides = setup::sides(names, &setup.own, setup.mtu, &state, &network)?;
         let next_hop = setup::next_hop(names, &sides, &state);
-        let mut table = ForwardingTable::compile(&state, 1, None, next_hop, |address| {
-            let mut interfaces = sides.iter().map(|side| &side.interface);
-            interfaces.any(|it| it.addresses().any(|own| own == address))
-        });
+        let host = dataplane_core::HostView {
+            next_hop,
+            addresses: sides
+                .iter()
+                .flat_map(|it| it.interface.addresses())
+                .collect(),
+            ..Default::default()
+        };
+        let mut table = ForwardingTable::compile(&state, 1, &host);
         for service in &mut table.services {
             service.hashing.is_hashed = true;
         }

@@ -10,11 +10,12 @@ mod network;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use dataplane::{FirewallSpec, Gone, Handle, NatServer, ProbePath};
 use dataplane_core::{
-    AwaitingFirewall, ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, Replacement,
+    AwaitingFirewall, ForwardingTable, Hop, HostView, IfaceId, Interface, NextHop, OtherAtms,
+    Replacement,
 };
 use futures_util::future::BoxFuture;
 use model::connections::ConnectionChange;
@@ -380,50 +381,32 @@ impl Dataplane {
         // Skip this host's own addresses: an ARP request for one would act as an announcement.
         let routers = view.into_iter().flat_map(|view| view.routes.routers());
         let next_hop = next_hop.with_routers(routers.filter(|hop| !own.contains(&hop.address)));
-        let (next, lease) = (next_hop.clone(), self.own_lease(&last.state));
-        let is_ours = |address| self.is_ours(&own, address);
-        let mut table = ForwardingTable::compile(&last.state, last.index, lease, next, is_ours);
-        if let Some(failing) = &inputs.bypass {
-            table.bypass_log(&last.state, failing);
-        }
+        let sources = self.handle.interfaces().iter().filter_map(|it| it.address);
+        let host = HostView {
+            lease: self.own_lease(&last.state),
+            next_hop: next_hop.clone(),
+            addresses: own.iter().copied().chain(sources.map(IpAddr::V4)).collect(),
+            interfaces: self.interfaces.clone(),
+            failing: inputs.bypass.clone(),
+            announced: inputs.announced.clone(),
+            routed: inputs.routed.clone(),
+            longest_silence: self.host.longest_silence(),
+            unix_ms: crate::timing::unix_ms(&*self.host.clock()),
+        };
+        warn_of_unknown_devices(&last.state, &host, &mut inputs.unknown_interfaces);
+        let mut table = ForwardingTable::compile(&last.state, last.index, &host);
         // A barrier needs the lock on `inputs`, so it cannot overtake this table (P3).
         if !self.is_witness {
             self.filler.prepare(&mut table).await;
         }
-        let named = self.named_ifaces(&last.state, &mut inputs.unknown_interfaces);
-        table.vip_ifaces.extend(named);
         let servers = table.servers.iter().map(|it| it.address);
-        let destinations = BTreeSet::from_iter(servers.chain(table.atms.iter().copied()));
+        let atms = table.atms.iter().copied();
+        let destinations = BTreeSet::from_iter(servers.chain(atms));
         if *self.destinations.borrow() != destinations {
             self.destinations.send_replace(destinations);
         }
-        table.atms.extend(&own);
-        table.longest_silence = self.host.longest_silence();
-        table.unix_ms = crate::timing::unix_ms(&*self.host.clock());
-        let ifaces: BTreeMap<IpAddr, IfaceId> = table.vip_ifaces.iter().copied().collect();
-        // A VIP keeps its interface if its network disappears briefly.
-        let before: BTreeMap<IpAddr, IfaceId> = inputs.announced.drain(..).collect();
-        for vip in &table.vips {
-            let iface = ifaces.get(vip).or_else(|| before.get(vip)).copied();
-            inputs.announced.push((*vip, iface.unwrap_or_default()));
-        }
-        table.vip_ifaces.clone_from(&inputs.announced);
-        // A removed BGP VIP stays in the table while it has connections. ARP stays disabled for
-        // that VIP, unless the removal happened before this process started.
-        let configured = LazyLock::new(|| model::bgp::configured_vips(&last.state));
-        let removed = inputs.routed.iter().filter(|vip| {
-            let mut services = table.services.iter();
-            !configured.contains_key(*vip) && services.any(|service| service.vip == **vip)
-        });
-        let removed: Vec<IpAddr> = removed.copied().collect();
-        table.routed.extend(removed);
-        // ARP announces no address that a provider moves, nor one on a link such as `lo`.
         let floating = model::floating::addresses(&last.state);
-        let is_unused = |device: &String| !self.interfaces.contains(device);
-        let unannounced = floating
-            .iter()
-            .filter(|it| it.claim.is_some() || it.device.as_ref().is_some_and(is_unused));
-        table.routed.extend(unannounced.map(|it| it.address));
+        inputs.announced.clone_from(&table.vip_ifaces);
         inputs.routed.clone_from(&table.routed);
         inputs.without_ipv4 = find_without_ipv4(&table, self.handle.interfaces());
         let sizes = Sizes {
@@ -468,27 +451,6 @@ impl Dataplane {
         Some(sizes)
     }
 
-    /// Resolves the interfaces that the configuration assigns to VIPs
-    /// (`Address <ip> dev <interface>`).
-    fn named_ifaces(
-        &self,
-        state: &State,
-        unknown_interfaces: &mut BTreeSet<String>,
-    ) -> Vec<(IpAddr, IfaceId)> {
-        let hosts = state.current().into_iter();
-        let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
-        let named = hosts.flat_map(|host| host.devices.iter().map(|it| (it, host.is_floating)));
-        let iface = |((address, device), is_floating): ((&IpAddr, &String), bool)| {
-            let mut ifaces = IfaceId::all().zip(&self.interfaces);
-            let found = ifaces.find(|(_, name)| *name == device);
-            if found.is_none() && !is_floating && unknown_interfaces.insert(device.clone()) {
-                warn!(%address, device, "the VIP's configured interface is not one of this ATM's interfaces");
-            }
-            found.map(|(iface, _)| (*address, iface))
-        };
-        named.filter_map(iface).collect()
-    }
-
     async fn send_other_atms(
         &self,
         state: &State,
@@ -529,6 +491,20 @@ struct Sizes {
     vips: usize,
     services: usize,
     servers: usize,
+}
+
+/// Logs each interface of an `Address <ip> dev <interface>` that this ATM does not use, once.
+fn warn_of_unknown_devices(state: &State, host: &HostView, logged: &mut BTreeSet<String>) {
+    let hosts = state.current().into_iter();
+    let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
+    for (address, device) in hosts
+        .filter(|it| !it.is_floating)
+        .flat_map(|it| &it.devices)
+    {
+        if host.iface(device).is_none() && logged.insert(device.clone()) {
+            warn!(%address, device, "the VIP's configured interface is not one of this ATM's interfaces");
+        }
+    }
 }
 
 /// Finds an IPv4 VIP or server on an interface that has no IPv4 address. Returns the interface, and

@@ -441,7 +441,7 @@ pub(super) mod tests {
         ] {
             let mut state = State::default();
             apply(&mut state, &text);
-            let table = ForwardingTable::compile(&state, 1, None, NextHop::default(), |_| false);
+            let table = ForwardingTable::compile(&state, 1, &Default::default());
             let spec = FirewallSpec {
                 vips: table.vips.clone(),
                 nat_servers: nat_servers(&state),

@@ -103,7 +103,7 @@ fn mark(
             (at, from) = (at + 1, Bound::Unbounded);
             continue;
         };
-        let (clients, service) = (&mut service.hashing.clients, service.id);
+        let (service, clients) = (service.id, &mut service.hashing.clients);
         let sticky = cx.flows.connections.sticky();
         let server = sticky.server_of(StickyKey { service, client });
         // An earlier request for the removal may have been lost.
@@ -140,7 +140,7 @@ fn remove<S: Sink>(cx: &mut Context<'_>, now: Instant, permit: &mut TxPermit<'_,
     let mut budget = SLICE;
     for service in cx.routing.table.services_mut() {
         let is_allowed = may_remove(&service.hashing, now);
-        let (clients, service) = (&mut service.hashing.clients, service.id);
+        let (service, clients) = (service.id, &mut service.hashing.clients);
         while budget > 0
             && let Some(client) = clients.candidates.pop_first()
         {

@@ -109,12 +109,14 @@ mod tests {
 
     use conf::Protocol;
     use model::Instant;
+    use model::connections::ecmp::RefSet;
     use proptest::prelude::*;
 
     use super::super::{Connections, Doubt, SyncState};
     use super::*;
     use crate::flow::Flow;
-    use crate::frame::FrameInfo;
+    use crate::frame::{FrameInfo, Packet};
+    use crate::icmp::reset::{BARE_LEN_MAX, bare_reset};
     use crate::transport::SegmentKind;
     use crate::{HashSeed, Limits};
 
@@ -184,7 +186,7 @@ mod tests {
             let service = entry.flow.service();
             let load: &mut Load = loads.entry((service, entry.binding.server)).or_default();
             assert!(entry.doubt == Doubt::None || entry.state.is_connected());
-            let mut verifiable = connections.clients.verifiable(entry.flow, id);
+            let mut verifiable = connections.counts.clients.verifiable(entry.flow, id);
             assert_eq!(
                 verifiable.next() == Some(id),
                 entry.standing().is_verifiable()
@@ -216,11 +218,15 @@ mod tests {
            fn counts_match_a_recount(steps in proptest::collection::vec(step(), 1..200)) {
                let limits = Limits { pending_max: 3 };
                let mut connections = Connections::new(&limits, &HashSeed::new(1));
-               connections.configure(10, 1);
+               connections.set_limit(10, 1);
                connections.timers.set_timeouts(Duration::from_secs(30), BTreeMap::new());
-               connections.clients.set_services((0..3).map(VirtualServiceId));
+               connections.counts.clients.set_services((0..3).map(VirtualServiceId));
                connections.scan_some();
                let mut now = Instant::BOOT;
+               let (mut buffer, host) = ([0; BARE_LEN_MAX], Ipv4Addr::LOCALHOST.into());
+               let any = Flow::new(host, 1, VirtualServiceId(0), 80);
+               let mut bytes = bare_reset(&mut buffer, (host, host), any, 0).unwrap().bytes().to_vec();
+               let packet = Packet::parse(&mut bytes, FrameInfo::default(), now).unwrap();
                for step in steps {
                    let flow = |port| Flow::new(Ipv4Addr::LOCALHOST.into(), port, VirtualServiceId(port % 3), 80);
                    match step {
@@ -228,10 +234,10 @@ mod tests {
                            connections.open((flow(port), ServerId(server).into()), Protocol::Tcp, SyncState::Local, None, now).unwrap();
                        }
                        Step::OpenHeld(port, server) if connections.find(flow(port)).is_none() => {
-                           connections.open((flow(port), ServerId(server).into()), Protocol::Tcp, SyncState::Requested, Some((b"SYN", &FrameInfo::default())), now).ok();
+                           connections.open((flow(port), ServerId(server).into()), Protocol::Tcp, SyncState::Requested, Some(&packet), now).ok();
                        }
                        Step::Adopt(port, server) if connections.find(flow(port)).is_none() => {
-                           connections.adopt(flow(port), Protocol::Tcp, ServerId(server).into(), true, now);
+                           connections.adopt(flow(port), Protocol::Tcp, (ServerId(server).into(), RefSet::EXCLUSIVE), true, now);
                        }
                        Step::Open(..) | Step::OpenHeld(..) | Step::Adopt(..) => {}
                        Step::Confirm(port, server) => {
@@ -292,10 +298,10 @@ mod tests {
                        }
                    }
                    let (loads, clients) = recount(&connections);
-                   prop_assert_eq!(connections.loads.all(), loads);
+                   prop_assert_eq!(connections.counts.loads.all(), loads);
                    for service in 0..3 {
                        let live = clients.get(&service).copied().unwrap_or(0);
-                       prop_assert_eq!(connections.clients.count(flow(service)).total(), live);
+                       prop_assert_eq!(connections.counts.clients.count(flow(service)).total(), live);
                    }
                }
            }

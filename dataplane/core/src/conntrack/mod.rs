@@ -129,13 +129,18 @@ impl Connections {
         }
     }
 
-    /// Takes a table's limits, timeouts and servers. Established connections stay, even if they
-    /// exceed a lower limit.
-    pub(crate) fn configure(&mut self, table: &ForwardingTable) {
-        let (services, max) = (|| table.services.iter(), table.connections_max);
-        (self.counts.max, self.counts.services) = (max, services().len());
-        self.held.services = services().len();
+    /// Sets the limit, and the number of services that share it. Established connections stay, even
+    /// if they exceed a lower limit.
+    pub(crate) const fn set_limit(&mut self, max: usize, services: usize) {
+        (self.counts.max, self.counts.services) = (max, services);
+        self.held.services = services;
         self.sticky.set_max(max.saturating_mul(2));
+    }
+
+    /// Takes a table's limits, timeouts and servers.
+    pub(crate) fn configure(&mut self, table: &ForwardingTable) {
+        let services = || table.services.iter();
+        self.set_limit(table.connections_max, table.services.len());
         self.sticky.set_rules(&table.sticky);
         let limited = services().filter(|it| it.max_per_client.is_some());
         self.counts.clients.set_services(limited.map(|it| it.id));

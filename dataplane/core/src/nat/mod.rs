@@ -92,9 +92,9 @@ impl NatState {
         let (vip, protocol) = (known.vip, known.protocol);
         let find = |service, wanted| connections.find(Flow::new(client, port, service, wanted));
         let is_outbound_port = |&wanted: &u16| {
-            let service = table.find_service(vip, protocol, wanted);
+            let found = table.find_service(vip, protocol, wanted);
             let mut former = table.former_services(vip, protocol, wanted);
-            service.is_ok_and(|it| it.id == service) && former.all(|it| find(it, wanted).is_none())
+            found.is_ok_and(|it| it.id == service) && former.all(|it| find(it, wanted).is_none())
         };
         let candidates = std::iter::once(own.max(PORT_MIN))
             .chain(self.next_ports())

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication};
 use model::Prefix;
@@ -14,20 +16,42 @@ use model::state::{ServiceEntry, State};
 
 use crate::{ForwardingTable, IfaceId, NetworkSet, NextHop, RealServer, Roles, VirtualService};
 
+/// All that a table depends on besides the replicated state.
+#[derive(Clone, Debug, Default)]
+pub struct HostView {
+    /// The epoch of this process's node lease.
+    pub lease: Option<Epoch>,
+    pub next_hop: NextHop,
+    /// The host's own addresses.
+    pub addresses: Vec<IpAddr>,
+    /// The names of the forwarder's interfaces.
+    pub interfaces: Vec<String>,
+    /// The targets whose checks fail, while the log is stalled and cannot be forked (ADR-0051).
+    pub failing: Option<BTreeSet<CheckTarget>>,
+    /// The `vip_ifaces` and `routed` of the previous table.
+    pub announced: Vec<(IpAddr, IfaceId)>,
+    pub routed: Vec<IpAddr>,
+    /// See the fields of [`ForwardingTable`].
+    pub longest_silence: Option<Duration>,
+    pub unix_ms: u64,
+}
+
+impl HostView {
+    /// Returns the ID of the interface with this name.
+    pub fn iface(&self, name: &str) -> Option<IfaceId> {
+        IfaceId::all().nth(self.interfaces.iter().position(|it| it == name)?)
+    }
+}
+
 impl ForwardingTable {
-    /// Lets this ATM's own addresses do without a log that is stalled and cannot be forked
-    /// (ADR-0051). New connections are recorded later, and avoid the `failing` targets if another
-    /// server is left. `state` must be the one that was compiled.
-    pub fn bypass_log(&mut self, state: &State, failing: &BTreeSet<CheckTarget>) {
+    /// Lets this ATM's own addresses do without the log. New connections are recorded later, and
+    /// avoid the `failing` targets if another server is left.
+    fn bypass_log(&mut self, state: &State, failing: &BTreeSet<CheckTarget>) {
         self.roles.bypasses_log = true;
         for service in &mut self.services {
             let is_own = matches!(self.roles.get(service.vip), AddressRole::Owner { .. });
-            if !is_own
-                || state
-                    .catalog()
-                    .settings(service.id)
-                    .is_none_or(|it| it.waits_for_log)
-            {
+            let settings = state.catalog().settings(service.id);
+            if !is_own || settings.is_none_or(|it| it.waits_for_log) {
                 continue;
             }
             if service.replication == Replication::Quorum {
@@ -39,37 +63,18 @@ impl ForwardingTable {
                     && it.vip.is_none_or(|vip| vip == service.vip)
             });
             let down = BTreeSet::from_iter(of_service.map(|it| it.server));
-            let share = Vec::from_iter(
-                service
-                    .share
-                    .iter()
-                    .copied()
-                    .filter(|it| !down.contains(&it.0)),
-            );
+            let (mut share, mut serving) = (service.share.to_vec(), service.serving.to_vec());
+            share.retain(|it| !down.contains(&it.0));
+            serving.retain(|it| !down.contains(it));
             if share.len() < service.share.len() && share.iter().any(|(_, weight)| *weight > 0) {
-                service.share = share.into();
-                service.serving = Vec::from_iter(
-                    service
-                        .serving
-                        .iter()
-                        .copied()
-                        .filter(|it| !down.contains(it)),
-                )
-                .into();
+                (service.share, service.serving) = (share.into(), serving.into());
             }
         }
     }
 
-    /// Builds this ATM's table from the replicated state at Raft index `index`. `lease` is the
-    /// epoch of this process's node lease, `next_hop` is the host's routing table, and `ours`
-    /// returns whether an address belongs to this host.
-    pub fn compile(
-        state: &State,
-        index: u64,
-        lease: Option<Epoch>,
-        next_hop: NextHop,
-        ours: impl Fn(IpAddr) -> bool,
-    ) -> Self {
+    /// Builds this ATM's table from the replicated state at Raft index `index`.
+    pub fn compile(state: &State, index: u64, host: &HostView) -> Self {
+        let (next_hop, lease) = (host.next_hop.clone(), host.lease);
         let Some(current) = state.current() else {
             return Self::default();
         };
@@ -139,7 +144,7 @@ impl ForwardingTable {
             });
         }
         let servers = state.servers().iter().map(|(id, entry)| {
-            let here = ours(entry.address);
+            let here = host.addresses.contains(&entry.address);
             RealServer {
                 id: *id,
                 address: entry.address,
@@ -184,21 +189,39 @@ impl ForwardingTable {
             None => BTreeMap::new(),
         };
         vips.extend(gateways.keys());
-        let floating = model::floating::addresses(state).into_iter();
-        let floating: Vec<IpAddr> = floating.map(|it| it.address).collect();
+        let floats = model::floating::addresses(state);
+        let floating: Vec<IpAddr> = floats.iter().map(|it| it.address).collect();
         vips.extend(&floating);
         let mut routed = model::bgp::Addresses::from_state(state);
         // Servers on a source address's network resolve it by ARP instead of using a route.
         let is_on_link = |it: IpAddr| next_hop.lookup(it).is_some_and(|hop| hop.address == it);
         routed.sources.retain(|source| !is_on_link(*source));
-        let routed: Vec<IpAddr> = routed.all().collect();
-        let vip_ifaces = vips.iter().filter_map(|vip| {
-            let next_hop = next_hop.lookup(*vip)?;
-            (next_hop.address == *vip).then_some((*vip, next_hop.iface))
-        });
-        let gateway_ifaces = gateways
+        let mut routed: Vec<IpAddr> = routed.all().collect();
+        // A removed BGP VIP stays while it has connections, and ARP must not begin to announce it.
+        let configured = LazyLock::new(|| model::bgp::configured_vips(state));
+        let is_removed = |vip: &&IpAddr| {
+            !configured.contains_key(*vip) && services.iter().any(|it| it.vip == **vip)
+        };
+        routed.extend(host.routed.iter().filter(is_removed));
+        // ARP announces no address that a provider moves, nor one on a link such as `lo`.
+        let is_unused = |name: &String| host.iface(name).is_none();
+        let unannounced = floats
             .iter()
-            .filter_map(|(it, iface)| Some((*it, (*iface)?)));
+            .filter(|it| it.claim.is_some() || it.device.as_ref().is_some_and(is_unused));
+        routed.extend(unannounced.map(|it| it.address));
+        // The later of these win. A VIP keeps its interface if its network disappears briefly.
+        let mut ifaces = BTreeMap::from_iter(host.announced.iter().copied());
+        let hops = vips.iter().filter(|vip| is_on_link(**vip));
+        ifaces.extend(hops.filter_map(|vip| Some((*vip, next_hop.lookup(*vip)?.iface))));
+        ifaces.extend(gateways.iter().filter_map(|(it, at)| Some((*it, (*at)?))));
+        let named = current
+            .config
+            .virtual_hosts
+            .iter()
+            .flat_map(|it| &it.devices);
+        ifaces.extend(named.filter_map(|(it, name)| Some((*it, host.iface(name)?))));
+        let iface_of = |vip: &IpAddr| (*vip, ifaces.get(vip).copied().unwrap_or_default());
+        let vip_ifaces = vips.iter().map(iface_of).collect();
         let configured = pool
             .atms
             .iter()
@@ -206,6 +229,7 @@ impl ForwardingTable {
         let ifaces = state.members().values().flat_map(|member| &member.ifaces);
         let atms: BTreeSet<IpAddr> = configured
             .chain(ifaces.flat_map(|iface| iface.addresses.iter().copied()))
+            .chain(host.addresses.iter().copied())
             .collect();
         let leases = state.leases();
         let owned = leases.ownerships().filter(|(it, _)| vips.contains(it));
@@ -222,13 +246,13 @@ impl ForwardingTable {
             hashing_version: state.hashing_version(),
             spreading: spreading.map(|service| service.id).collect(),
         };
-        Self {
+        let mut table = Self {
             roles,
             applied_index: index,
-            unix_ms: 0,
+            unix_ms: host.unix_ms,
             atms: atms.into_iter().collect(),
             snat_servers: snat_servers.into_iter().collect(),
-            vip_ifaces: vip_ifaces.chain(gateway_ifaces).collect(),
+            vip_ifaces,
             next_hop,
             sticky: state.sticky_rules().clone(),
             vips: vips.into_iter().collect(),
@@ -242,11 +266,15 @@ impl ForwardingTable {
             connections_max: pool.num_connections as usize,
             connection_timeout: pool.connection_timeout,
             replicates_phases: state.level() >= Level::SECOND,
-            longest_silence: None,
+            longest_silence: host.longest_silence,
             awaiting_firewall: Default::default(),
             hash_tables: Vec::new(),
             send_arp_delay: pool.send_arp_delay,
+        };
+        if let Some(failing) = &host.failing {
+            table.bypass_log(state, failing);
         }
+        table
     }
 }
 
@@ -284,8 +312,7 @@ mod tests {
     fn a_list_of_clients_is_indexed_once_for_all_vips() {
         let second = "VirtualHost 10.0.0.101\n  AddServerPool Pool\nEndVirtualHost\n";
         let config = CONFIG.replace("connect", "connect allow=192.0.2.0/24") + second;
-        let table =
-            ForwardingTable::compile(&state(&config), 7, None, NextHop::default(), |_| false);
+        let table = ForwardingTable::compile(&state(&config), 7, &Default::default());
         let [first, second] = [0, 1].map(|at| &table.services[at].allow);
         assert!(first.contains([192, 0, 2, 1].into()));
         assert_eq!(first.0.as_ptr(), second.0.as_ptr());
@@ -311,8 +338,7 @@ mod tests {
                 + &CONFIG
                     .replace("Server near 10.0.0.11 tunnel", servers)
                     .replace("  Address 10.0.0.100", vip);
-            let table =
-                ForwardingTable::compile(&state(&config), 7, None, NextHop::default(), |_| false);
+            let table = ForwardingTable::compile(&state(&config), 7, &Default::default());
             let expected: Vec<IpAddr> = gateways.iter().map(|g| g.parse().unwrap()).collect();
             assert_eq!(table.gateways, expected, "{servers}");
             for gateway in ["10.0.0.99", "2001:db8::99"].map(|g| g.parse::<IpAddr>().unwrap()) {
@@ -336,7 +362,7 @@ mod tests {
         ] {
             let plain = line.split(" reject").next().unwrap();
             let state = state(&CONFIG.replace(plain, line));
-            let table = ForwardingTable::compile(&state, 7, None, NextHop::default(), |_| false);
+            let table = ForwardingTable::compile(&state, 7, &Default::default());
             assert_eq!(table.services[0].silent, silent, "{line}");
             assert_eq!(table.silent_vips == table.vips, vip_is_silent, "{line}");
         }
@@ -350,8 +376,11 @@ mod tests {
             .replace("lost 10.8.0.13 tunnel", "lost 10.0.0.13 direct")
             .replace("AddAtm 10.0.0.1", "AddAtm 10.0.0.1\n  AddAtm 10.0.0.2");
         let own = IpAddr::from([10, 0, 0, 1]);
-        let table =
-            ForwardingTable::compile(&state(&config), 7, None, NextHop::default(), |to| to == own);
+        let host = HostView {
+            addresses: vec![own],
+            ..Default::default()
+        };
+        let table = ForwardingTable::compile(&state(&config), 7, &host);
         let egresses: Vec<_> = table
             .servers
             .iter()
@@ -375,11 +404,8 @@ mod tests {
     fn a_server_is_reached_by_the_next_hop_that_it_is_given() {
         let state = state(CONFIG);
         let router = Ipv4Addr::new(10, 0, 0, 254);
-        let table = ForwardingTable::compile(
-            &state,
-            7,
-            None,
-            NextHop::new(move |to| match to {
+        let host = HostView {
+            next_hop: NextHop::new(move |to| match to {
                 IpAddr::V4(v4) => match v4.octets() {
                     [10, 0, ..] => Some(to.into()),
                     [10, 9, ..] => Some(IpAddr::from(router).into()),
@@ -387,8 +413,9 @@ mod tests {
                 },
                 IpAddr::V6(_) => None,
             }),
-            |_| false,
-        );
+            ..Default::default()
+        };
+        let table = ForwardingTable::compile(&state, 7, &host);
         let next_hops: Vec<_> = table
             .servers
             .iter()
@@ -415,7 +442,11 @@ mod tests {
             let iface = IfaceId(u8::from(address != gateway));
             Some(Hop { iface, address })
         });
-        let table = ForwardingTable::compile(&state(&config), 7, None, next_hop, |_| false);
+        let host = HostView {
+            next_hop,
+            ..Default::default()
+        };
+        let table = ForwardingTable::compile(&state(&config), 7, &host);
         let ifaces: BTreeMap<_, _> = table.vip_ifaces.into_iter().collect();
         assert_eq!(ifaces[&gateway], IfaceId(1));
     }
@@ -429,7 +460,7 @@ mod tests {
             node: NodeId(1),
             name: "10.0.0.1".into(),
             term: 1,
-            lease: std::time::Duration::from_secs(1),
+            lease: Duration::from_secs(1),
             above: Default::default(),
         };
         state.apply(Command::Control(leader_epoch));
@@ -464,7 +495,7 @@ mod tests {
             let config = Control::apply_text(&without, BTreeMap::new(), None, "10.0.0.1");
             state.apply(Command::Control(config.unwrap()));
             let kept = state.for_forwarding();
-            let table = ForwardingTable::compile(&kept, 7, None, NextHop::default(), |_| false);
+            let table = ForwardingTable::compile(&kept, 7, &Default::default());
             (applied, table.snat_servers, table.gateways)
         };
         let (applied, snat_servers, gateways) = change(ConnectionChange::Open(key, binding));

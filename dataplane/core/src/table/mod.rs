@@ -24,6 +24,7 @@ use model::hashing::Hashing;
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Prefix, SharedList};
 
+pub use self::compile::HostView;
 pub use self::networks::NetworkSet;
 use crate::{HashingTable, Hop, IfaceId};
 

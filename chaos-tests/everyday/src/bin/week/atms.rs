@@ -199,7 +199,11 @@ impl Atms {
     fn install(&mut self, now: Instant) {
         for forwarder in &mut self.forwarders {
             let routes = self.next_hop.clone();
-            let table = ForwardingTable::compile(&self.state, self.index, None, routes, |_| false);
+            let host = dataplane_core::HostView {
+                next_hop: routes,
+                ..Default::default()
+            };
+            let table = ForwardingTable::compile(&self.state, self.index, &host);
             forwarder.install(table, now);
         }
     }

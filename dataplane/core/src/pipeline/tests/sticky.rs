@@ -43,7 +43,7 @@ pub(super) fn compiled(config: &str, index: u64) -> (State, ForwardingTable) {
         Control::apply_text(config, BTreeMap::new(), None, "atm").unwrap(),
     ));
     assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
-    let table = ForwardingTable::compile(&state, index, None, NextHop::default(), |_| false);
+    let table = ForwardingTable::compile(&state, index, &Default::default());
     (state, table)
 }
 

@@ -409,13 +409,11 @@ impl Cluster {
 
 impl Atm {
     fn install(&mut self, state: &State) {
-        let table = ForwardingTable::compile(
-            state,
-            self.applied as u64,
-            Some(self.lease),
-            NextHop::default(),
-            |_| false,
-        );
+        let host = crate::HostView {
+            lease: Some(self.lease),
+            ..Default::default()
+        };
+        let table = ForwardingTable::compile(state, self.applied as u64, &host);
         self.rig.install(table);
         self.reached = state.last_epoch();
         self.tick();

@@ -16,7 +16,6 @@ use model::state::{MemberEntry, State};
 use proptest::prelude::*;
 
 use super::*;
-use crate::NextHop;
 use crate::pipeline::tests::sticky::CONFIG;
 
 const STICKY: &str = "sticky persist=60 mask=24";
@@ -93,9 +92,7 @@ impl Cluster {
                 atm.install(ForwardingTable::compile(
                     &self.state,
                     2,
-                    None,
-                    NextHop::default(),
-                    |_| false,
+                    &Default::default(),
                 ));
             }
         }
@@ -282,7 +279,7 @@ fn a_client_whose_connections_find_the_table_full_does_not_expire() {
         .pipeline
         .flows
         .connections
-        .configure(0, 1);
+        .set_limit(0, 1);
     for port in 2..8 {
         assert_eq!(cluster.visit(port), (0, false));
         cluster.pass(40);

@@ -52,9 +52,11 @@ fn deliver(atm: &mut Rig, response: &Response, state: &State) {
 
 fn install(atm: &mut Rig, state: &State) {
     let next_hop = NextHop::default();
-    atm.install(ForwardingTable::compile(state, 2, None, next_hop, |_| {
-        false
-    }));
+    let host = crate::HostView {
+        next_hop,
+        ..Default::default()
+    };
+    atm.install(ForwardingTable::compile(state, 2, &host));
 }
 
 impl Cluster {
