@@ -64,6 +64,7 @@ use wheel::ExpiryQueue;
 use crate::flow::{Flow, ReverseKey};
 use crate::frame::{FrameInfo, Packet};
 use crate::hashing::ConfigMap;
+use crate::table::services::ServiceTable;
 use crate::transport::SegmentKind;
 use crate::{DropReason, FiveTuple, ForwardingTable, HashSeed, Limits};
 
@@ -137,7 +138,7 @@ impl Connections {
         self.sticky.set_max(max.saturating_mul(2));
     }
 
-    /// Takes a table's limits, timeouts and servers.
+    /// Takes a table's limits and timeouts.
     pub(crate) fn configure(&mut self, table: &ForwardingTable) {
         let services = || table.services.iter();
         self.set_limit(table.connections_max, table.services.len());
@@ -147,10 +148,19 @@ impl Connections {
         let idle = services().filter_map(|it| Some((it.id, it.idle_timeout?)));
         let timers = &mut self.timers;
         timers.set_timeouts(table.connection_timeout, idle.collect());
-        let offers = Offers(services().map(|it| (it.id, it.offering.clone())).collect());
         // Once the cluster's format level allows phases, the existing connections report theirs.
-        if timers.offers != offers || self.phases.is_enabled != table.replicates_phases {
-            (timers.offers, self.phases.is_enabled) = (offers, table.replicates_phases);
+        if self.phases.is_enabled != table.replicates_phases {
+            self.phases.is_enabled = table.replicates_phases;
+            self.begin_scan();
+        }
+    }
+
+    /// Sets which servers offer which services. Only the installed table has them sorted.
+    pub(crate) fn set_offers(&mut self, table: &ServiceTable) {
+        let services = table.services().iter();
+        let offers = Offers(services.map(|it| (it.id, it.offering.clone())).collect());
+        if self.timers.offers != offers {
+            self.timers.offers = offers;
             self.begin_scan();
         }
     }

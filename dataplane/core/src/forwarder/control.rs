@@ -44,6 +44,7 @@ impl Forwarder {
         cx.counters
             .retain(table.services.iter().map(|it| it.id), servers);
         let previous = cx.routing.install(table, now);
+        cx.flows.connections.set_offers(&cx.routing.table);
         let has_other_vips = cx.routing.table.vips != previous.vips;
         let keys_changed = !cx.routing.table.has_reverse_keys_of(&previous);
         let refuses_others = cx.routing.table.refuses_others_than(&previous);
