@@ -50,8 +50,8 @@ async fn smtp() {
         ),
         failing(
             "refused after the greeting",
-            "S: 220 | C: EHLO | S: 550 5.7.1 who are you",
-            r#"EHLO: expected 250: the answer was "550 5.7.1 who are you""#,
+            "S: 220 | C: EHLO | S: 550 5.3.2 who are you",
+            r#"EHLO: expected 250: the answer was "550 5.3.2 who are you""#,
         ),
         failing(
             "the code changes within an answer",
