@@ -10,6 +10,8 @@ use failover::fitness::Fitness;
 use model::health::{ClusterEvent, EventKind, Events};
 use model::level::Level as FormatLevel;
 use proto::admin::v1::assessment::Level;
+use proto::admin::v1::problem::Kind;
+use proto::admin::v1::{Assessment, Problem};
 use proto::peer::v1::{BgpSession, TrackedCheck};
 use tracing::{info, warn};
 
@@ -28,7 +30,7 @@ type Event = (EventKind, String);
 
 /// Assesses the cluster while this ATM is active. Never returns.
 pub(super) async fn record_level(api: Arc<Api>) {
-    let (node, mut logged) = (&api.node, Level::Ok);
+    let (node, mut logged, mut awaited) = (&api.node, Level::Ok, Vec::new());
     loop {
         next_poll(&*node.clock, INTERVAL).await;
         if !node.has_leader_lease() {
@@ -38,6 +40,9 @@ pub(super) async fn record_level(api: Arc<Api>) {
         let Some(assessment) = status.assessment.filter(|_| status.active.is_some()) else {
             continue;
         };
+        if awaits_new_checks(&assessment, &mut awaited) {
+            continue;
+        }
         let (level, summary) = (assessment.level(), assessment.summary.as_str());
         let (status, was_logged) = (name(level), std::mem::replace(&mut logged, level) == level);
         match level == Level::Ok {
@@ -52,6 +57,14 @@ pub(super) async fn record_level(api: Arc<Api>) {
             node.record_event(EventKind::Status, format!("{status}: {summary}"));
         }
     }
+}
+
+/// Returns true if nothing is wrong but servers that have been unchecked since the last call, as in
+/// each step of a deployment. `earlier` keeps the problems between two calls.
+fn awaits_new_checks(assessment: &Assessment, earlier: &mut Vec<Problem>) -> bool {
+    let earlier = std::mem::replace(earlier, assessment.problems.clone());
+    let is_new = |it: &Problem| it.kind() == Kind::ServerUnchecked && !earlier.contains(it);
+    assessment.level() == Level::Warning && assessment.problems.iter().all(is_new)
 }
 
 /// Returns false if an entry would wait. That would stall the log of an idle cluster (ADR-0051).
@@ -195,6 +208,29 @@ mod tests {
                 let recorded = record(&mut state, atm, &name, up);
                 assert_eq!(recorded, kind.as_slice(), "{atm} {up:?}");
             }
+        }
+    }
+
+    #[test]
+    fn an_unchecked_server_changes_the_level_only_if_it_stays_so() {
+        let mut earlier = Vec::new();
+        for (kind, host, awaits) in [
+            (Kind::ServerUnchecked, "serv1", true),
+            (Kind::ServerUnchecked, "serv2", true),
+            (Kind::ServerUnchecked, "serv2", false),
+            (Kind::ServerDown, "serv1", false),
+        ] {
+            let problem = Problem {
+                kind: kind.into(),
+                text: host.to_owned(),
+                ..Problem::default()
+            };
+            let assessment = Assessment {
+                level: Level::Warning.into(),
+                problems: vec![problem],
+                ..Assessment::default()
+            };
+            assert_eq!(awaits_new_checks(&assessment, &mut earlier), awaits);
         }
     }
 
