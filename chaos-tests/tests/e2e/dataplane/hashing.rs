@@ -92,7 +92,11 @@ fn run_rounds(mode: (PortKind, OffloadMode), method: ForwardingMethod, batches_m
         let counted = router.snapshot().verdicts;
         let by_engine = counted.verdict(Verdict::Transmit) - counted.event(Event::Offloaded);
         let batches = router.count(Count::Batches);
-        [counted.event(Event::ConnectionHashed), by_engine, batches]
+        [
+            counted.event(Event::ConnectionOffloaded),
+            by_engine,
+            batches,
+        ]
     };
     let mut ports = 2000..30_000;
     router.wait_for("a round without the engine", || {

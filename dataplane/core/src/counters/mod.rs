@@ -58,6 +58,8 @@ pub enum Event {
     /// A connection was sent to its hashed server without waiting for a record. It also counts as
     /// opened.
     ConnectionHashed,
+    /// The kernel opened a connection. It also counts as hashed.
+    ConnectionOffloaded,
     /// An entry was created for an unknown TCP connection at its hashed server. It also counts as
     /// opened.
     ConnectionAdopted,
@@ -106,6 +108,7 @@ impl Event {
         Self::Bypassed,
         Self::ConnectionOpened,
         Self::ConnectionHashed,
+        Self::ConnectionOffloaded,
         Self::ConnectionAdopted,
         Self::ConnectionJoined,
         Self::PacketUntracked,
@@ -140,6 +143,7 @@ impl Event {
             Self::Bypassed => "bypassed",
             Self::ConnectionOpened => "connection-opened",
             Self::ConnectionHashed => "connection-at-home",
+            Self::ConnectionOffloaded => "connection-offloaded",
             Self::ConnectionAdopted => "connection-adopted",
             Self::ConnectionJoined => "connection-joined",
             Self::PacketUntracked => "packet-untracked",

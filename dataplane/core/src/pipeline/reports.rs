@@ -11,7 +11,7 @@ use crate::conntrack::{Change, Half};
 use crate::flow::Flow;
 use crate::offload::Reported;
 use crate::transport::Segment;
-use crate::{Sink, nat};
+use crate::{Event, Sink, nat};
 
 impl Pipeline {
     pub(crate) fn replay(&mut self, report: &Reported, now: Instant, out: &mut impl Sink) {
@@ -66,6 +66,7 @@ impl Pipeline {
             return self.rebind(flow, server);
         };
         cx.link(id);
+        cx.counters.count_event(Event::ConnectionOffloaded);
         if is_bound {
             cx.flows.connections.journal_mut().truncate(unchanged);
         }
