@@ -7,6 +7,7 @@ use model::Instant;
 use model::ids::ServerId;
 
 use super::Pipeline;
+use crate::affinity::exclusive::collides;
 use crate::conntrack::{Change, Half};
 use crate::flow::Flow;
 use crate::offload::Reported;
@@ -59,6 +60,10 @@ impl Pipeline {
         if let Ok(mut permit) = cx.gate.permit(now, out) {
             cx.flows
                 .make_room(flow.service(), cx.counters, now, &mut permit);
+        }
+        // The kernel has not known yet that another connection has these ports at the server.
+        if collides(cx, flow, server) {
+            return self.rebind(flow, server);
         }
         let unchanged = cx.flows.connections.journal().len();
         let Ok(id) = cx.open_hashed(flow, server, &report.segment, now) else {

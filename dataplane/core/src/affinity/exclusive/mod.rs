@@ -219,7 +219,7 @@ fn reschedule(cx: &mut Context<'_>, id: u32, now: Instant) -> Result<Option<Serv
 
 /// Returns whether replies from `hashed_server` on this connection would match another connection's
 /// entry.
-fn collides(cx: &Context<'_>, flow: Flow, hashed_server: ServerId) -> bool {
+pub(crate) fn collides(cx: &Context<'_>, flow: Flow, hashed_server: ServerId) -> bool {
     let reply = nat::reverse_key(&cx.routing.table, flow, hashed_server.into());
     reply.is_some_and(|reply| cx.flows.connections.find_reverse(&reply).is_some())
 }

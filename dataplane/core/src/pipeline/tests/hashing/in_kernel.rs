@@ -755,3 +755,46 @@ fn no_report_comes_after_a_withdrawal() {
     assert!(read > 0);
     assert_eq!((sent, late), (read, 0));
 }
+
+#[test]
+fn two_vips_share_a_nat_server_in_the_kernel_while_all_connections_are_known() {
+    const OTHER: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
+    let other = |port| Packet::tcp((CLIENT, port), (OTHER, QUORUM), SYN, b"");
+    let mut table = committed(BY_NAT);
+    table.vips.push(OTHER.into());
+    table.services.push(VirtualService {
+        id: VirtualServiceId(7),
+        vip: OTHER.into(),
+        ..table.services[0].clone()
+    });
+    let Some(mut rig) = busy(table) else {
+        return;
+    };
+    assert_eq!(rig.packet(&other(1)), Verdict::Transmit);
+    assert_eq!(rig.by_kernel(&other(2)), Some(2));
+    assert_eq!(rig.by_kernel(&segment(3, SYN, 0)), Some(2));
+    assert_eq!(rig.by_kernel(&other(3)), None, "the ports are taken");
+
+    // The kernel opens one connection before it is told of the other.
+    assert_eq!(rig.packet(&segment(4, SYN, 0)), Verdict::Transmit);
+    let early = other(4).frame(ROUTER, ATM);
+    assert!(
+        rig.oracle
+            .kernel()
+            .test_run(&early, false)
+            .unwrap()
+            .is_some()
+    );
+    rig.forwarder
+        .replay_reports(rig.oracle.maps(), rig.now, &mut rig.out);
+    assert_eq!(rig.state_of(key(4, 7)), None);
+    assert_eq!(rig.by_kernel(&other(4)), None);
+    let sent = rig.sent_by_kernel(&reply(4, SYN | ACK, 1)).unwrap();
+    assert_eq!(sent[26..30], VIP.octets());
+
+    let untracked = crate::flow::Flow::from_key(&key(5, 1));
+    let cx = &mut rig.forwarder.pipeline.context();
+    cx.note_untracked(untracked, true, rig.now);
+    assert_eq!(rig.packet(&other(6)), Verdict::Transmit);
+    assert_eq!(rig.by_kernel(&other(5)), None);
+}
