@@ -364,7 +364,6 @@ fn new_nat_ports(
 pub(super) mod tests {
     use std::future::pending;
 
-    use dataplane_core::NextHop;
     use futures_util::future::BoxFuture;
     use model::command::{Command, Control, Response};
     use model::ids::{Epoch, NodeId};

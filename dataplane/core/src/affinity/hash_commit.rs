@@ -132,12 +132,10 @@ impl HashCommitter {
     fn next_pass(&self, connections: &Connections) -> Instant {
         let is_busy = self.record_from > 0
             || connections.counts().unrecorded.long_lived_len() >= RECORD_SLICE;
-        self.last_pass
-            + if is_busy {
-                BUSY_INTERVAL
-            } else {
-                RECORD_INTERVAL
-            }
+        match is_busy {
+            true => self.last_pass + BUSY_INTERVAL,
+            false => self.last_pass + RECORD_INTERVAL,
+        }
     }
 
     /// Requests the records of the next slice of long-lived connections. Returns whether the pass
@@ -231,12 +229,8 @@ fn commit_hash_table<S: Sink>(
         HashCommit::Scanning(from) => match scan(service, hashing, connections, from, budget) {
             Some(next) => {
                 hashing.hash_commit = HashCommit::Scanning(next);
-                let is_waiting = *budget > 0;
-                return Some(if is_waiting {
-                    now + HASH_COMMIT_INTERVAL
-                } else {
-                    now
-                });
+                let retry = (*budget > 0).then_some(now + HASH_COMMIT_INTERVAL);
+                return retry.or(Some(now));
             }
             None => now,
         },

@@ -188,6 +188,7 @@ impl Recorder {
             let entry = &connections[id];
             let (flow, binding) = entry.owner();
             let hashing = table.service_of(flow.service()).map(|it| &it.hashing);
+            let mut opens = false;
             let is_sent = match hashing {
                 Ok(hashing) if hashing.is_ecmp() => {
                     let is_remapped = || {
@@ -218,31 +219,22 @@ impl Recorder {
                     let needs_record = !hashing.lasts(flow, binding.server)
                         && !planted::is(Bug::HashCommitBeforeRecords);
                     pass.has_unrecorded |= needs_record;
-                    if needs_record
+                    opens = needs_record
                         && entry.record == SyncState::Hashed
                         && exclusive.in_doubt.has_capacity_for(flow)
-                        && !planted::is(Bug::LongLivedNotRecorded)
-                        && permit
-                            .as_mut()
-                            .is_some_and(|it| it.open(flow.key(), binding))
-                    {
-                        connections.sync(id, SyncEvent::OpenRequested);
-                    }
+                        && !planted::is(Bug::LongLivedNotRecorded);
                     true
                 }
                 Ok(_) if self.owes_records && has_bypassed_log(table, entry) => {
-                    pass.owes_records = true;
-                    if entry.record == SyncState::Local
-                        && permit
-                            .as_mut()
-                            .is_some_and(|it| it.open(flow.key(), binding))
-                    {
-                        connections.sync(id, SyncEvent::OpenRequested);
-                    }
+                    (pass.owes_records, opens) = (true, entry.record == SyncState::Local);
                     true
                 }
                 Ok(_) | Err(_) => true,
             };
+            let permit = permit.as_mut().filter(|_| opens);
+            if permit.is_some_and(|it| it.open(flow.key(), binding)) {
+                connections.sync(id, SyncEvent::OpenRequested);
+            }
             if !is_sent {
                 return Some(now + RETRY_INTERVAL);
             }

@@ -83,10 +83,8 @@ impl Journal {
     }
 
     pub(crate) fn take(&mut self) -> Vec<Change> {
-        self.changes
-            .as_mut()
-            .map(std::mem::take)
-            .unwrap_or_default()
+        let changes = self.changes.as_mut();
+        changes.map(std::mem::take).unwrap_or_default()
     }
 
     /// Notes a service's VIP and protocol, and returns the previous ones.
@@ -101,19 +99,14 @@ impl Journal {
     /// Returns the five-tuple of these packets, or `None` if no table has had their service.
     pub(crate) fn five_tuple(&self, half: Half) -> Option<FiveTuple> {
         let (protocol, source, destination) = match half {
-            Half::Requests(flow) => {
-                let (vip, protocol) = self.services.get(flow.service())?;
-                (
-                    protocol,
-                    (flow.client(), flow.port()),
-                    (vip, flow.vip_port()),
-                )
+            Half::Requests(it) => {
+                let (vip, protocol) = self.services.get(it.service())?;
+                (protocol, (it.client(), it.port()), (vip, it.vip_port()))
             }
-            Half::Replies(it) => (
-                it.protocol,
-                (it.server, it.server_port),
-                (it.peer, it.peer_port),
-            ),
+            Half::Replies(it) => {
+                let (server, peer) = ((it.server, it.server_port), (it.peer, it.peer_port));
+                (it.protocol, server, peer)
+            }
         };
         Some(FiveTuple {
             protocol,

@@ -96,12 +96,8 @@ impl Forwarder {
         let (affinity, cx) = &mut self.pipeline.split();
         for service in maps.take_unreported() {
             if !planted::is(Bug::UnreportedForgotten) {
-                let any = Flow::new(
-                    Ipv4Addr::UNSPECIFIED.into(),
-                    0,
-                    VirtualServiceId(service),
-                    0,
-                );
+                let (client, service) = (Ipv4Addr::UNSPECIFIED.into(), VirtualServiceId(service));
+                let any = Flow::new(client, 0, service, 0);
                 affinity.exclusive.note_overflow(cx, any, now);
             }
         }

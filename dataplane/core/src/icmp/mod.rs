@@ -198,11 +198,9 @@ impl IcmpResponder {
         if packet.source().is_ipv6() && mtu < ipv6::MTU_MIN {
             return Err(DropReason::PathTooNarrow);
         }
-        if self.send_error(routing, packet, IcmpError::TooBig { mtu }, permit) {
-            Ok(Verdict::FragmentationNeeded)
-        } else {
-            Err(DropReason::PathTooNarrow)
-        }
+        let sent = self.send_error(routing, packet, IcmpError::TooBig { mtu }, permit);
+        sent.ok_or(DropReason::PathTooNarrow)?;
+        Ok(Verdict::FragmentationNeeded)
     }
 
     /// Sends an ICMP time-exceeded error for a NAT packet whose TTL or hop limit has expired.
@@ -215,37 +213,29 @@ impl IcmpResponder {
         if !self.icmp_limit.take(packet.source(), packet.now) {
             return Err(DropReason::IcmpLimited);
         }
-        if self.send_error(routing, packet, IcmpError::TimeExceeded, permit) {
-            Ok(Verdict::TimeExceeded)
-        } else {
-            Err(DropReason::TtlExpired)
-        }
+        let sent = self.send_error(routing, packet, IcmpError::TimeExceeded, permit);
+        sent.ok_or(DropReason::TtlExpired)?;
+        Ok(Verdict::TimeExceeded)
     }
 
     /// Sends an ICMP error to the sender of `packet`.
     ///
     /// The error's source address is the packet's destination, if that is a VIP or a full NAT
     /// address. Otherwise it is the servers' gateway address, as for a router (RFC 1812 §4.3.2.4).
-    /// Returns `false` if there is no gateway, or if the sender is unreachable.
+    /// Returns `None` if there is no gateway, or if the sender is unreachable.
     fn send_error<S: Sink>(
         &mut self,
         routing: &mut Routing,
         packet: &Packet<'_>,
         problem: IcmpError,
         permit: &mut TxPermit<'_, S>,
-    ) -> bool {
-        let to = packet.destination();
-        let source = if routing.table.is_vip(to) {
-            Some(to)
-        } else {
-            routing.table.gateway_of(to)
-        };
-        let Some(source) = source else { return false };
-        let Ok(hop) = routing.reply_hop(packet) else {
-            return false;
-        };
+    ) -> Option<()> {
+        let (table, to) = (&routing.table, packet.destination());
+        let vip = table.is_vip(to).then_some(to);
+        let source = vip.or_else(|| table.gateway_of(to))?;
+        let hop = routing.reply_hop(packet).ok()?;
         let identification = &mut self.identification;
         reply::error(packet, problem, source, hop, identification, permit);
-        true
+        Some(())
     }
 }

@@ -165,12 +165,9 @@ impl Offloader {
         maps: &impl Maps,
         now: Instant,
     ) -> usize {
-        self.rules
-            .cache
-            .remove_outdated(|key| maps.set_rule(key, None));
-        self.routes
-            .cache
-            .remove_outdated(|key| maps.set_route(key, None));
+        let (rules, routes) = (&mut self.rules.cache, &mut self.routes.cache);
+        rules.remove_outdated(|key| maps.set_rule(key, None));
+        routes.remove_outdated(|key| maps.set_route(key, None));
         let Some(epoch) = self.advance(cx, in_doubt, maps, now) else {
             (in_doubt.changed, cx.flows.connections.sticky_mut().changed) = (None, None);
             self.watched.clear();

@@ -147,13 +147,7 @@ impl Rules {
             .filter(|it| *it < TABLES_MAX)?;
         let number = self.unused_tables.last().copied().unwrap_or(used);
         let slots = current.slots().zip(next.slots());
-        let slots = slots.map(|(current, next)| {
-            if current == next {
-                current.0
-            } else {
-                NO_SERVER
-            }
-        });
+        let slots = slots.map(|(it, next)| if it == next { it.0 } else { NO_SERVER });
         maps.set_slots(number, Some(&Vec::from_iter(slots)))
             .then_some(())?;
         self.unused_tables.pop();
@@ -185,10 +179,9 @@ fn network_length(routing: &Routing, service: &CompiledService, client: IpAddr) 
     let (table, mut few) = (&routing.table, Vec::from(MARTIANS));
     for (_, nic) in routing.ifaces.iter() {
         for own in nic.interface.addresses() {
-            let length = if own.is_ipv4() {
-                nic.interface.prefix_len
-            } else {
-                64
+            let length = match own {
+                IpAddr::V4(_) => nic.interface.prefix_len,
+                IpAddr::V6(_) => 64,
             };
             let broadcast = Prefix::new(own, length).last();
             few.extend([(own, length), (own, u8::MAX), (broadcast, u8::MAX)]);

@@ -355,14 +355,9 @@ impl ServiceTable {
 
     /// Returns the VIPs that `old` does not announce on the same interface.
     pub(crate) fn newly_announced(&self, old: &Self) -> Vec<IpAddr> {
-        let is_new = |vip: &IpAddr| {
-            let iface = |table: &Self| {
-                table
-                    .iface_of(*vip)
-                    .filter(|_| !table.awaits_firewall(*vip))
-            };
-            iface(self).is_some_and(|it| iface(old) != Some(it))
-        };
+        let iface = |table: &Self, vip| table.iface_of(vip).filter(|_| !table.awaits_firewall(vip));
+        let is_new =
+            |vip: &IpAddr| iface(self, *vip).is_some_and(|it| iface(old, *vip) != Some(it));
         self.vips.iter().copied().filter(is_new).collect()
     }
 
@@ -645,21 +640,13 @@ struct AddressKey {
 
 impl From<IpAddr> for AddressKey {
     fn from(address: IpAddr) -> Self {
-        match address {
-            IpAddr::V4(v4) => Self {
-                high: 0,
-                low: v4.to_bits().into(),
-                is_v4: true,
-            },
-            IpAddr::V6(v6) => {
-                let [a, b, c, d, e, f, g, h, low @ ..] = v6.octets();
-                Self {
-                    high: u64::from_be_bytes([a, b, c, d, e, f, g, h]),
-                    low: u64::from_be_bytes(low),
-                    is_v4: false,
-                }
-            }
-        }
+        let (is_v4, bits) = match address {
+            IpAddr::V4(v4) => (true, v4.to_bits().into()),
+            IpAddr::V6(v6) => (false, v6.to_bits()),
+        };
+        #[expect(clippy::cast_possible_truncation, reason = "it takes the low half")]
+        let (high, low) = ((bits >> 64) as u64, bits as u64);
+        Self { high, low, is_v4 }
     }
 }
 
