@@ -191,7 +191,7 @@ impl Context<'_> {
             let is_first = !service.hashing.expects_unknown(now);
             service.hashing.note_untracked(now);
             // The kernel would give this connection's ports at a NAT server to another service.
-            if is_first && self.routing.table.has_nat() {
+            if is_first && self.routing.table.reply_sources.may_collide {
                 self.flows.journal(Change::Table);
             }
             self.flows.connections.sticky_mut().refresh(flow, now);

@@ -776,7 +776,16 @@ fn two_vips_share_a_nat_server_in_the_kernel_while_all_connections_are_known() {
     assert_eq!(rig.by_kernel(&other(3)), None, "the ports are taken");
 
     // The kernel opens one connection before it is told of the other.
-    assert_eq!(rig.packet(&segment(4, SYN, 0)), Verdict::Transmit);
+    rig.oracle
+        .update(&mut rig.forwarder, IfaceId::FIRST, rig.now);
+    let frame = Frame {
+        bytes: &mut segment(4, SYN, 0).frame(ROUTER, ATM),
+        offload: Offload::default(),
+    };
+    let verdict =
+        rig.forwarder
+            .receive(IfaceId::FIRST, frame, Duration::ZERO, rig.now, &mut rig.out);
+    assert_eq!(verdict, Verdict::Transmit);
     let early = other(4).frame(ROUTER, ATM);
     assert!(
         rig.oracle
@@ -787,7 +796,10 @@ fn two_vips_share_a_nat_server_in_the_kernel_while_all_connections_are_known() {
     );
     rig.forwarder
         .replay_reports(rig.oracle.maps(), rig.now, &mut rig.out);
-    assert_eq!(rig.state_of(key(4, 7)), None);
+    assert_eq!(
+        rig.forwarder.loads()[&(VirtualServiceId(7), ServerId(2))].live,
+        2
+    );
     assert_eq!(rig.by_kernel(&other(4)), None);
     let sent = rig.sent_by_kernel(&reply(4, SYN | ACK, 1)).unwrap();
     assert_eq!(sent[26..30], VIP.octets());
