@@ -198,7 +198,8 @@ GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::resta
   addresses_routes_and_rules_move_with_the_lease the_kernel_of_a_server_decapsulates \
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well \
   the_fast_path_carries_most_packets connections_are_judged flushes_on_tunnel_servers \
-  server_role::flushed:: server_role::restarts:: the_tunnel_reaches_only
+  server_role::flushed:: server_role::restarts:: the_tunnel_reaches_only \
+  the_fast_path_opens_only_admitted_connections
 test-guest: build ## the tests that depend on the kernel, under Debian's own in qemu
 	@$(INSTALL) lab mail guest nfs-kernel-server
 	e2e=$$(cargo test $(CRATES) --test e2e --no-run --message-format json | \
