@@ -129,7 +129,7 @@ pub struct Roles {
     pub open_slots: RefSet,
     /// The low bits of the last epoch, which changes whenever a lease is opened.
     pub last_epoch: u32,
-    /// See [`ForwardingTable::bypass_log`].
+    /// See [`HostView::failing`].
     pub bypasses_log: bool,
     /// The latest version assigned to the hash table of any service.
     pub hashing_version: u32,
