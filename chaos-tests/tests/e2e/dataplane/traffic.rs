@@ -25,6 +25,7 @@ use pnet::packet::ethernet::{EtherTypes, EthernetPacket};
 use pnet::packet::ip::IpNextHeaderProtocols;
 use pnet::packet::ipv4::{self, Ipv4Flags, Ipv4Packet, MutableIpv4Packet};
 use pnet::packet::tcp::{self, MutableTcpPacket, TcpFlags, TcpPacket};
+use pnet::packet::udp::{self, UdpPacket};
 use pnet::util::MacAddr;
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto, recv, sendto,
@@ -244,12 +245,24 @@ fn is_valid_tunnel_packet(bytes: &[u8]) -> bool {
             && same(ip.get_checksum(), ipv4::checksum(ip))
     };
     let [outer, inner] = [0, 20].map(|at| Ipv4Packet::new(&bytes[at..]).unwrap());
-    let segment = TcpPacket::new(inner.payload()).unwrap();
-    let checksum = tcp::ipv4_checksum(&segment, &inner.get_source(), &inner.get_destination());
+    let (from, to) = (inner.get_source(), inner.get_destination());
+    let has_right_sum = if inner.get_next_level_protocol() == IpNextHeaderProtocols::Udp {
+        let datagram = UdpPacket::new(inner.payload()).unwrap();
+        same(
+            datagram.get_checksum(),
+            udp::ipv4_checksum(&datagram, &from, &to),
+        )
+    } else {
+        let segment = TcpPacket::new(inner.payload()).unwrap();
+        same(
+            segment.get_checksum(),
+            tcp::ipv4_checksum(&segment, &from, &to),
+        )
+    };
     is_valid(&outer)
         && (outer.get_source(), outer.get_destination()) == (ATM, SERVER)
         && is_valid(&inner)
-        && same(segment.get_checksum(), checksum)
+        && has_right_sum
 }
 
 /// Opens a raw socket with a large receive buffer.
