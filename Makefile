@@ -199,7 +199,7 @@ GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::resta
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well \
   the_fast_path_carries_most_packets connections_are_judged flushes_on_tunnel_servers \
   server_role::flushed:: server_role::restarts:: the_tunnel_reaches_only \
-  the_fast_path_opens_only_admitted_connections
+  the_daemon_lets_the_kernel_open
 test-guest: build ## the tests that depend on the kernel, under Debian's own in qemu
 	@$(INSTALL) lab mail guest nfs-kernel-server
 	e2e=$$(cargo test $(CRATES) --test e2e --no-run --message-format json | \

@@ -258,3 +258,19 @@ slow_tests! {
     by_nat: play(" nat", Scheduler::Maglev);
     by_direct_with_the_default_scheduler: play(" direct", Scheduler::Auto);
 }
+
+/// The verifier is stricter with the daemon's capabilities than with root's.
+#[test]
+fn the_daemon_lets_the_kernel_open_connections_by_nat() {
+    if !chaos_tests::lab::ready() || dataplane_bpf::testing::lacks_fast_path() {
+        return;
+    }
+    let spec = Spec::on_networks(2, 1, 1)
+        .only_lines()
+        .replace(" tunnel", " nat");
+    let cluster = spec.scheduler(Scheduler::Maglev).start();
+    wait("a connection that the kernel has opened", || {
+        assert_unbroken(cluster.open_idle(2));
+        cluster.counter_total("connection-offloaded") > 0
+    });
+}
