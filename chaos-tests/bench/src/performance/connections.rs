@@ -155,6 +155,8 @@ pub(super) fn measure_services(samples: &mut Samples) {
             addresses: COUNT.into(),
             ..method
         };
+        // The default scheduler needs some seconds to find that each of them is busy.
+        run_during(&rig, many, CLIENTS, Duration::ZERO, |_| sleep(40 * WARM_UP));
         let [one, many] = compare([(&rig, method), (&rig, many)], 6);
         let percent = 100.0 * many.per_second / one.per_second;
         samples.add(SERVICES_RATE, method.name, percent);
