@@ -67,7 +67,7 @@ impl Rules {
             && (service.allow.is_empty() || service.allow.contains(client))
             && service.ports.contains(port)
             && former.next().is_none()
-            && !shares_replies(table, service, flow, now);
+            && !shares_replies(table, service, flow);
         is_wanted.then_some(())?;
         let (choice, target) = match kind {
             HashRule::Client(_) => (Choice::ByClient, sticky_server(cx, flow)?.0),
@@ -215,19 +215,9 @@ fn sticky_server(cx: &Context<'_>, flow: Flow) -> Option<ServerId> {
 
 /// Returns whether a server's replies could also be those of another service's untracked
 /// connection, which [`nat::may_be_taken`] then avoids.
-fn shares_replies(
-    table: &ServiceTable,
-    service: &CompiledService,
-    flow: Flow,
-    now: Instant,
-) -> bool {
+fn shares_replies(table: &ServiceTable, service: &CompiledService, flow: Flow) -> bool {
     let servers = service.hashing.agreed().current.iter();
     let replies = servers.filter_map(|it| nat::reverse_key(table, flow, it.server.into()));
     let mut others = replies.flat_map(|reply| table.reply_sources.candidates(reply));
-    others.any(|(other, _)| {
-        let other = table.service_of(other.service());
-        other.is_ok_and(|it| {
-            it.id != service.id && (it.hashing.is_ecmp() || it.hashing.expects_unknown(now))
-        })
-    })
+    others.any(|(other, _)| other.service() != service.id)
 }

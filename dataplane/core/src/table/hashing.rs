@@ -503,11 +503,7 @@ impl Activity {
 
 /// The hashed servers whose replies pass through the ATM, keyed by the replies' source address.
 #[derive(Debug, Default)]
-pub(crate) struct ReplySources {
-    by_address: ConfigMap<IpAddr, Vec<ReplySource>>,
-    /// Set if an address replies for several services of one protocol.
-    pub(crate) may_collide: bool,
-}
+pub(crate) struct ReplySources(ConfigMap<IpAddr, Vec<ReplySource>>);
 
 #[derive(Debug)]
 struct ReplySource {
@@ -540,9 +536,7 @@ impl ReplySources {
                 } else {
                     service.vip
                 };
-                let known = sources.by_address.entry(address).or_default();
-                sources.may_collide |= known.iter().any(|it| it.protocol == service.protocol);
-                known.push(ReplySource {
+                sources.0.entry(address).or_default().push(ReplySource {
                     service: service.id,
                     server: server.id,
                     protocol: service.protocol,
@@ -561,7 +555,7 @@ impl ReplySources {
     /// Returns the connections to which a reply may belong, each with the server that would have
     /// sent it.
     pub(crate) fn candidates(&self, reply: ReverseKey) -> impl Iterator<Item = (Flow, ServerId)> {
-        let sources = self.by_address.get(&reply.server).into_iter().flatten();
+        let sources = self.0.get(&reply.server).into_iter().flatten();
         sources.filter_map(move |source| {
             let vip_port = match source.port {
                 Some(port) if port == reply.server_port => source.vip_ports.first(),

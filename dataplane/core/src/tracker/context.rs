@@ -10,7 +10,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 
 use super::FlowTracker;
-use crate::conntrack::{Change, SyncState};
+use crate::conntrack::SyncState;
 use crate::flow::Flow;
 use crate::frame::Packet;
 use crate::gate::Gate;
@@ -188,12 +188,7 @@ impl Context<'_> {
         self.counters.count_event(Event::PacketUntracked);
         let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
         if shows_life && let Ok(service) = self.service_mut(flow) {
-            let is_first = !service.hashing.expects_unknown(now);
             service.hashing.note_untracked(now);
-            // The kernel would give this connection's ports at a NAT server to another service.
-            if is_first && self.routing.table.reply_sources.may_collide {
-                self.flows.journal(Change::Table);
-            }
             self.flows.connections.sticky_mut().refresh(flow, now);
         }
     }

@@ -757,7 +757,7 @@ fn no_report_comes_after_a_withdrawal() {
 }
 
 #[test]
-fn two_vips_share_a_nat_server_in_the_kernel_while_all_connections_are_known() {
+fn the_kernel_takes_no_ports_at_a_nat_server_that_another_vip_uses() {
     const OTHER: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
     let other = |port| Packet::tcp((CLIENT, port), (OTHER, QUORUM), SYN, b"");
     let mut table = committed(BY_NAT);
@@ -765,48 +765,29 @@ fn two_vips_share_a_nat_server_in_the_kernel_while_all_connections_are_known() {
     table.services.push(VirtualService {
         id: VirtualServiceId(7),
         vip: OTHER.into(),
+        hashing: Hashing::default(),
         ..table.services[0].clone()
     });
     let Some(mut rig) = busy(table) else {
         return;
     };
-    assert_eq!(rig.packet(&other(1)), Verdict::Transmit);
-    assert_eq!(rig.by_kernel(&other(2)), Some(2));
-    assert_eq!(rig.by_kernel(&segment(3, SYN, 0)), Some(2));
-    assert_eq!(rig.by_kernel(&other(3)), None, "the ports are taken");
+    assert_eq!(rig.packet(&other(1)), Verdict::Held);
+    assert_eq!(rig.by_kernel(&segment(1, SYN, 0)), None);
+    assert_eq!(rig.by_kernel(&segment(2, SYN, 0)), Some(2));
 
     // The kernel opens one connection before it is told of the other.
-    rig.oracle
-        .update(&mut rig.forwarder, IfaceId::FIRST, rig.now);
+    let (forwarder, now) = (&mut rig.forwarder, rig.now);
+    rig.oracle.update(forwarder, IfaceId::FIRST, now);
     let frame = Frame {
-        bytes: &mut segment(4, SYN, 0).frame(ROUTER, ATM),
+        bytes: &mut other(3).frame(ROUTER, ATM),
         offload: Offload::default(),
     };
-    let verdict =
-        rig.forwarder
-            .receive(IfaceId::FIRST, frame, Duration::ZERO, rig.now, &mut rig.out);
-    assert_eq!(verdict, Verdict::Transmit);
-    let early = other(4).frame(ROUTER, ATM);
-    assert!(
-        rig.oracle
-            .kernel()
-            .test_run(&early, false)
-            .unwrap()
-            .is_some()
-    );
-    rig.forwarder
-        .replay_reports(rig.oracle.maps(), rig.now, &mut rig.out);
-    assert_eq!(
-        rig.forwarder.loads()[&(VirtualServiceId(7), ServerId(2))].live,
-        2
-    );
-    assert_eq!(rig.by_kernel(&other(4)), None);
-    let sent = rig.sent_by_kernel(&reply(4, SYN | ACK, 1)).unwrap();
-    assert_eq!(sent[26..30], VIP.octets());
-
-    let untracked = crate::flow::Flow::from_key(&key(5, 1));
-    let cx = &mut rig.forwarder.pipeline.context();
-    cx.note_untracked(untracked, true, rig.now);
-    assert_eq!(rig.packet(&other(6)), Verdict::Transmit);
-    assert_eq!(rig.by_kernel(&other(5)), None);
+    let verdict = forwarder.receive(IfaceId::FIRST, frame, Duration::ZERO, now, &mut rig.out);
+    assert_eq!(verdict, Verdict::Held);
+    let early = segment(3, SYN, 0).frame(ROUTER, ATM);
+    let sent = rig.oracle.kernel().test_run(&early, false).unwrap();
+    assert!(sent.is_some());
+    forwarder.replay_reports(rig.oracle.maps(), now, &mut rig.out);
+    assert_eq!(rig.state(3), None);
+    assert_eq!(rig.by_kernel(&segment(3, SYN, 0)), None);
 }
