@@ -63,7 +63,7 @@ impl Accounts {
         let unrecorded = &connections.counts().unrecorded;
         // Nobody serves the address meanwhile, so stop scanning as early as possible.
         let mut left: u32 = added.keys().map(|id| unrecorded.count(*id)).sum();
-        let mut ids = connections.entries().ids();
+        let mut ids = connections.ids();
         while left > 0
             && let Some(id) = ids.find(|id| connections[*id].is_unrecorded())
         {
@@ -98,7 +98,7 @@ impl Accounts {
         now: Instant,
     ) {
         let connections = &cx.flows.connections;
-        for id in connections.entries().ids() {
+        for id in connections.ids() {
             let entry = &connections[id];
             if has_bypassed_log(&cx.routing.table, entry)
                 && moved.contains(&entry.flow.service())

@@ -155,7 +155,7 @@ impl HashCommitter {
             };
             self.record_from = id + 1;
             let (flow, binding) = connections[id].owner();
-            if (connections.entries().is_old(id, now) || planted::is(Bug::ShortRecorded))
+            if (connections.is_old(id, now) || planted::is(Bug::ShortRecorded))
                 && !planted::is(Bug::LongLivedNotRecorded)
                 && exclusive.in_doubt.has_capacity_for(flow)
             {
@@ -261,7 +261,7 @@ fn scan(
     {
         return None;
     }
-    let mut ids = connections.entries().slice(from, *budget);
+    let mut ids = connections.slice(from, *budget);
     let len = ids.len();
     let depending = ids.position(|id| {
         let entry = &connections[id];

@@ -229,7 +229,7 @@ impl Affinity {
         reason: DropReason,
     ) {
         let mut from = 0;
-        while let Some((id, next)) = cx.flows.connections.held().owner_from(from) {
+        while let Some((id, next)) = cx.flows.connections.held.owner_from(from) {
             if is_over(cx.flows.connections[id].flow.service()) {
                 self.give_up(cx, id, reason);
             }

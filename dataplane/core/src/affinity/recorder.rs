@@ -160,7 +160,7 @@ impl Recorder {
             }
         });
         // A pass that waits for replies is due only when they are overdue.
-        let entries = cx.flows.connections.entries();
+        let entries = &cx.flows.connections;
         let is_scanned = entries.slice(pass.next, 1).is_empty();
         if !self.in_flight.is_empty() && (is_scanned || self.in_flight.len() >= IN_FLIGHT_MAX) {
             return self.abandon_pass(now);
@@ -184,7 +184,7 @@ impl Recorder {
     ) -> Option<Instant> {
         let (table, connections) = (&cx.routing.table, &mut cx.flows.connections);
         let mut permit = cx.gate.permit(now, out).ok();
-        for id in connections.entries().slice(pass.next, SLICE) {
+        for id in connections.slice(pass.next, SLICE) {
             let entry = &connections[id];
             let (flow, binding) = entry.owner();
             let hashing = table.service_of(flow.service()).map(|it| &it.hashing);
@@ -240,7 +240,7 @@ impl Recorder {
             }
             pass.next += 1;
         }
-        if !connections.entries().slice(pass.next, 1).is_empty() {
+        if !connections.slice(pass.next, 1).is_empty() {
             let is_full = self.in_flight.len() >= IN_FLIGHT_MAX;
             return Some(if is_full { now + ECMP_HOLD_MAX } else { now });
         }
@@ -298,7 +298,7 @@ impl Recorder {
             // Further requests would only fill the log.
             pass.next = usize::MAX / 2;
         }
-        let is_scanned = connections.entries().slice(pass.next, 1).is_empty();
+        let is_scanned = connections.slice(pass.next, 1).is_empty();
         let goes_on = !is_scanned || self.in_flight.is_empty();
         self.due = Some(if goes_on { now } else { now + ECMP_HOLD_MAX });
     }

@@ -108,7 +108,7 @@ pub(super) fn challenge(
         return None;
     }
     connections.sync_last_use(id, now, last_use);
-    let is_doubtful = connections.is_doubtful(id, segment.sequence, now);
+    let is_doubtful = connections[id].is_doubtful(segment.sequence, now);
     is_doubtful.then(|| Decision::Challenge(Some(connections.challenge(id, segment.sequence, now))))
 }
 

@@ -117,7 +117,7 @@ fn mark(
 
 fn spare(cx: &mut Context<'_>, from: usize) -> Step {
     let connections = &cx.flows.connections;
-    let ids = connections.entries().slice(from, SLICE);
+    let ids = connections.slice(from, SLICE);
     if ids.is_empty() || planted::is(Bug::UsedClientRemoved) {
         return Step::Remove;
     }

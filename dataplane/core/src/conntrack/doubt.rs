@@ -7,7 +7,6 @@ use conf::Protocol;
 
 use super::entry::FlowState;
 use super::{Connection, Connections};
-use crate::transport::SegmentKind;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Doubt {
@@ -88,22 +87,8 @@ impl Connections {
         self.set_doubt(id, Doubt::Denied);
     }
 
-    /// Notes a FIN from the side that did not open the connection.
-    pub(super) fn close_by_server(&mut self, id: u32) {
-        self.set_doubt(id, Doubt::ClosedByServer);
-        self.schedule_update(id);
-    }
-
-    /// Ends the doubt that a packet disproves. Acknowledgements go on after a FIN.
-    #[cold]
-    pub(super) fn dispel_doubt(&mut self, id: u32, kind: SegmentKind) {
-        if (self[id].doubt, kind) != (Doubt::ClosedByServer, SegmentKind::Ack) {
-            self.set_doubt(id, Doubt::None);
-        }
-    }
-
     pub(super) fn set_doubt(&mut self, id: u32, doubt: Doubt) {
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         if entry.doubt == doubt || !entry.state.is_connected() {
             return;
         }

@@ -1,20 +1,29 @@
-//! Stores the entries of the connection table, and finds them by their ID or key.
+//! Stores the entries of the connection table, and finds them by their ID or key. The methods that
+//! other modules can call change nothing that a count or a timer depends on.
 
 use std::ops::{self, Range};
 use std::time::Duration;
 
 use model::Instant;
 use model::connections::ConnectionKey;
+use model::connections::ecmp::RefSet;
 use model::ids::ServerId;
 
-use super::{Connection, FlowState, Index, Paged, Trust};
-use crate::HashSeed;
+use super::held::HeldPackets;
+use super::reverse::ReverseIndex;
+use super::scan::Stale;
+use super::{Connection, ExpiryQueue, FlowState, GRACE, Index, Journal, Paged, Progress, Trust};
 use crate::flow::Flow;
+use crate::frame::{FrameInfo, Packet};
+use crate::{DropReason, FiveTuple, HashSeed, Limits};
 
 /// The resolution of a connection's age. A 32-bit tick count wraps after 13 years.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// A connection that ends within this time is never recorded in the log.
 const SHORT: Duration = Duration::from_secs(1);
+/// A half-open connection is protected for this long in case its final ACK was lost. The server
+/// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
+const HANDSHAKE: Duration = Duration::from_secs(4);
 
 /// A page of connections with their servers, and the position of the next page, if any.
 pub type Listing = (Vec<(ConnectionKey, ServerId)>, Option<usize>);
@@ -22,21 +31,32 @@ pub type Listing = (Vec<(ConnectionKey, ServerId)>, Option<usize>);
 /// The entries by ID. An ID remains a valid index after its connection is removed.
 #[derive(Debug)]
 pub(crate) struct Entries {
-    slots: Paged<Connection>,
+    pub(super) slots: Paged<Connection>,
     /// The time at which each entry was created or its sequence number became tentative, in
     /// [`ticks`]. It is stored separately because forwarding rarely reads it.
     begun: Paged<u32>,
     free: Paged<u32>,
     by_flow: Index,
+    pub(super) by_reverse_key: ReverseIndex,
+    pub(super) stale: Stale,
+    pub(crate) held: HeldPackets,
+    pub(crate) journal: Journal,
+    /// The secret behind the numbers in challenges.
+    pub(super) seed: HashSeed,
 }
 
 impl Entries {
-    pub(super) fn new(seed: &HashSeed) -> Self {
+    pub(super) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
             slots: Paged::default(),
             begun: Paged::default(),
             free: Paged::default(),
             by_flow: Index::new(seed),
+            by_reverse_key: ReverseIndex::new(seed),
+            stale: Stale::default(),
+            held: HeldPackets::new(limits.pending_max),
+            journal: Journal::default(),
+            seed: seed.clone(),
         }
     }
 
@@ -44,7 +64,16 @@ impl Entries {
         self.slots.len() - self.free.len()
     }
 
-    pub(super) fn find(&self, flow: Flow) -> Option<u32> {
+    pub(crate) fn get(&self, flow: Flow) -> Option<&Connection> {
+        self.find(flow).map(|id| &self[id])
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, id: u32) -> &mut Connection {
+        &mut self.slots[id as usize]
+    }
+
+    pub(crate) fn find(&self, flow: Flow) -> Option<u32> {
         let flow_of = |id: u32| Some(self.slots.get(id as usize)?.flow);
         self.by_flow.find(&flow, flow_of)
     }
@@ -88,7 +117,7 @@ impl Entries {
     pub(super) fn insert(&mut self, entry: Connection, now: Instant) -> u32 {
         let flow = entry.flow;
         let id = if let Some(id) = self.free.pop() {
-            self[id] = entry;
+            self.slots[id as usize] = entry;
             self.restart_age(id, now);
             id
         } else {
@@ -104,8 +133,71 @@ impl Entries {
     }
 
     pub(super) fn free(&mut self, id: u32, flow: Flow) {
+        self.by_reverse_key.remove(id, &mut self.slots[id as usize]);
         self.by_flow.remove(&flow, id);
         self.free.push(id);
+    }
+
+    /// Returns a connection's state and age, taking fast-path traffic into account.
+    pub(crate) fn progress(
+        &self,
+        flow: Flow,
+        now: Instant,
+        last_use: impl Fn(&FiveTuple) -> Option<Instant>,
+    ) -> Option<Progress> {
+        let id = self.find(flow)?;
+        let entry = &self[id];
+        let used = self.last_use(id, last_use).unwrap_or(entry.seen);
+        Some(Progress {
+            state: entry.standing().apparent().as_str(entry.protocol),
+            idle: now.saturating_since(entry.seen.max(used)),
+            age: self.age(id, now),
+        })
+    }
+
+    /// Holds another packet of a pending connection.
+    pub(crate) fn hold(&mut self, id: u32, packet: &Packet<'_>) -> Result<(), DropReason> {
+        let (entry, bytes) = (&mut self.slots[id as usize], packet.bytes());
+        let owner = (id, entry.flow.service());
+        entry.held = Some(self.held.put(owner, entry.held, bytes, &packet.frame)?);
+        Ok(())
+    }
+
+    /// Moves a connection's oldest held packet into `packet`, and returns its frame's metadata.
+    pub(crate) fn next_held(&mut self, id: u32, packet: &mut Vec<u8>) -> Option<FrameInfo> {
+        let entry = &mut self.slots[id as usize];
+        let (frame, next) = self.held.take((entry.held?, entry.flow.service()), packet);
+        entry.held = next;
+        Some(frame)
+    }
+
+    pub(crate) fn set_users(&mut self, id: u32, users: RefSet) {
+        self.get_mut(id).users = users;
+    }
+
+    /// Records that a connection's client is on this host.
+    #[cold]
+    pub(crate) fn set_local(&mut self, id: u32) {
+        if !std::mem::replace(&mut self.get_mut(id).is_local, true) {
+            self.rebind(id);
+        }
+    }
+
+    pub(crate) fn set_sampled(&mut self, id: u32, is_sampled: bool) {
+        self.get_mut(id).is_sampled = is_sampled;
+    }
+
+    /// Returns how long a connection has been idle, or `None` if it is protected from eviction.
+    pub(crate) fn evictable_idle(&self, id: u32, now: Instant) -> Option<Duration> {
+        let entry = Some(&self[id]).filter(|_| !self.stale.contains(id))?;
+        let grace = match entry.queue()? {
+            ExpiryQueue::HalfOpen => HANDSHAKE,
+            ExpiryQueue::Over | ExpiryQueue::Exchange => GRACE,
+            ExpiryQueue::Idle | ExpiryQueue::Silent => Duration::ZERO,
+            ExpiryQueue::Leaving => return None,
+        };
+        let silence = now.saturating_since(entry.seen);
+        (silence >= grace).then_some(silence)
     }
 }
 
@@ -115,13 +207,6 @@ impl ops::Index<u32> for Entries {
     #[inline]
     fn index(&self, id: u32) -> &Connection {
         &self.slots[id as usize]
-    }
-}
-
-impl ops::IndexMut<u32> for Entries {
-    #[inline]
-    fn index_mut(&mut self, id: u32) -> &mut Connection {
-        &mut self.slots[id as usize]
     }
 }
 

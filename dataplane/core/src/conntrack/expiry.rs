@@ -8,10 +8,10 @@ use model::Instant;
 use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
-use super::entry::{ECMP_HOLD_MAX, FlowState, GRACE, HOLD_MAX, LINGER};
+use super::entry::{ECMP_HOLD_MAX, FlowState, HOLD_MAX, LINGER};
 use super::shares::{ByService, RESERVE};
 use super::wheel::{ExpiryQueue, Queue, Wheel};
-use super::{Connection, Connections, Entries, Offers};
+use super::{Connection, Connections, Counts, Entries, ExpiryOwners, Offers};
 use crate::FiveTuple;
 use crate::flow::{OVER_MAX, idle_max};
 
@@ -21,9 +21,6 @@ use crate::flow::{OVER_MAX, idle_max};
 const PART: usize = 4;
 /// Closed connections may fill 1/`PART_OVER` of the table, which bounds their memory and records.
 const PART_OVER: usize = 8;
-/// A half-open connection is protected for this long in case its final ACK was lost. The server
-/// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
-const HANDSHAKE: Duration = Duration::from_secs(4);
 /// The minimum time between two expiry sweeps, so that a batch of expired connections can share one
 /// Raft log entry.
 const SWEEP: Duration = Duration::from_secs(1);
@@ -50,6 +47,7 @@ pub(crate) struct Timers {
     pub(super) wheel: Wheel,
     pub(super) timeout: Duration,
     pub(super) offers: Offers,
+    pub(super) owners: ExpiryOwners,
     pub(super) active: bool,
     next_sweep: Instant,
     /// The `timeout=` of the services that have one.
@@ -66,6 +64,7 @@ impl Timers {
             wheel: Wheel::new(),
             timeout: Duration::ZERO,
             offers: Offers::default(),
+            owners: ExpiryOwners::default(),
             active: false,
             next_sweep: Instant::BOOT,
             idle_timeouts: BTreeMap::new(),
@@ -201,76 +200,71 @@ impl Timers {
     fn are_running(&self) -> bool {
         self.active || planted::is(Bug::ExpiryByLocalClock)
     }
+
+    fn next_victim(
+        &mut self,
+        (entries, counts): (&Entries, &Counts),
+        service: VirtualServiceId,
+        now: Instant,
+    ) -> Option<u32> {
+        use ExpiryQueue::{Exchange, HalfOpen, Idle, Over, Silent};
+        if entries.stale.has_any() {
+            return None;
+        }
+        let max = counts.max;
+        for class in [HalfOpen, Exchange] {
+            if self.wheel.len(class) >= (max / PART).max(1) {
+                return self.oldest(class);
+            }
+        }
+        if self.wheel.len(Over) > max / PART_OVER
+            && let Some(over) = self.evictable(entries, Over, now)
+        {
+            return Some(over);
+        }
+        let is_full_for = |own| counts.is_full_for(own) || planted::is(Bug::EvictionBeforeFull);
+        // The reserve is kept free for as long as there are entries that nobody needs.
+        if !is_full_for(max) {
+            return None;
+        }
+        for class in [HalfOpen, Over, Exchange, Idle] {
+            if let Some(id) = self.evictable(entries, class, now) {
+                return Some(id);
+            }
+        }
+        if !is_full_for(counts.by_service.get(service)) {
+            return None;
+        }
+        // A flood that finds the table nearly full replaces its own entries, however young.
+        for class in [HalfOpen, Over, Exchange] {
+            if self.wheel.len(class) > (max / RESERVE).max(RESERVE) {
+                return self.oldest(class);
+            }
+        }
+        // No service loses an open connection to a larger one.
+        let other = self.wheel.longest(Silent);
+        let is_larger = counts.by_service.get(other) > counts.by_service.get(service);
+        self.wheel
+            .first((if is_larger { other } else { service }, Silent))
+    }
+
+    fn oldest(&mut self, class: ExpiryQueue) -> Option<u32> {
+        let service = self.wheel.longest(class);
+        self.wheel.first((service, class))
+    }
+
+    fn evictable(&mut self, entries: &Entries, class: ExpiryQueue, now: Instant) -> Option<u32> {
+        self.oldest(class)
+            .filter(|id| entries.evictable_idle(*id, now).is_some())
+    }
 }
 
 impl Connections {
     /// Returns the connection to evict for a new one of `service`, or `None` if none is needed or
     /// available. Within a class, the service with the most entries loses its oldest.
     pub(crate) fn next_victim(&mut self, service: VirtualServiceId, now: Instant) -> Option<u32> {
-        use ExpiryQueue::{Exchange, HalfOpen, Idle, Over, Silent};
-        if self.scan.is_inheriting() {
-            return None;
-        }
-        let max = self.counts.max;
-        for class in [HalfOpen, Exchange] {
-            if self.timers.wheel.len(class) >= (max / PART).max(1) {
-                return self.oldest(class);
-            }
-        }
-        if self.timers.wheel.len(Over) > max / PART_OVER
-            && let Some(over) = self.evictable(Over, now)
-        {
-            return Some(over);
-        }
-        let is_full_for =
-            |it: &Self, own| it.counts.is_full_for(own) || planted::is(Bug::EvictionBeforeFull);
-        // The reserve is kept free for as long as there are entries that nobody needs.
-        if !is_full_for(self, max) {
-            return None;
-        }
-        for class in [HalfOpen, Over, Exchange, Idle] {
-            if let Some(id) = self.evictable(class, now) {
-                return Some(id);
-            }
-        }
-        if !is_full_for(self, self.counts.by_service.get(service)) {
-            return None;
-        }
-        // A flood that finds the table nearly full replaces its own entries, however young.
-        for class in [HalfOpen, Over, Exchange] {
-            if self.timers.wheel.len(class) > (max / RESERVE).max(RESERVE) {
-                return self.oldest(class);
-            }
-        }
-        // No service loses an open connection to a larger one.
-        let other = self.timers.wheel.longest(Silent);
-        let is_larger = self.counts.by_service.get(other) > self.counts.by_service.get(service);
         self.timers
-            .wheel
-            .first((if is_larger { other } else { service }, Silent))
-    }
-
-    fn oldest(&mut self, class: ExpiryQueue) -> Option<u32> {
-        let service = self.timers.wheel.longest(class);
-        self.timers.wheel.first((service, class))
-    }
-
-    fn evictable(&mut self, class: ExpiryQueue, now: Instant) -> Option<u32> {
-        self.oldest(class)
-            .filter(|id| self.evictable_idle(*id, now).is_some())
-    }
-
-    /// Returns how long a connection has been idle, or `None` if it is protected from eviction.
-    pub(crate) fn evictable_idle(&self, id: u32, now: Instant) -> Option<Duration> {
-        let entry = Some(&self[id]).filter(|_| !self.scan.is_stale(id))?;
-        let grace = match entry.queue()? {
-            ExpiryQueue::HalfOpen => HANDSHAKE,
-            ExpiryQueue::Over | ExpiryQueue::Exchange => GRACE,
-            ExpiryQueue::Idle | ExpiryQueue::Silent => Duration::ZERO,
-            ExpiryQueue::Leaving => return None,
-        };
-        let silence = now.saturating_since(entry.seen);
-        (silence >= grace).then_some(silence)
+            .next_victim((&self.entries, &self.counts), service, now)
     }
 
     /// Returns the earliest time at which a table scan or an expiry check may be due.
@@ -306,7 +300,7 @@ impl Connections {
         last_use: impl Fn(&FiveTuple) -> Option<Instant>,
     ) -> Option<(u32, Expiry)> {
         self.latest = now;
-        if !self.timers.are_running() || self.scan.is_inheriting() {
+        if !self.timers.are_running() || self.entries.stale.has_any() {
             return None;
         }
         while *budget > 0 {
@@ -327,7 +321,7 @@ impl Connections {
             }
             let stays = self.timers.offers.contains(&entry.offer());
             let limit = match waits {
-                true if self.owners.slot(entry.flow.service()).is_some() => ECMP_HOLD_MAX,
+                true if self.timers.owners.slot(entry.flow.service()).is_some() => ECMP_HOLD_MAX,
                 true => HOLD_MAX,
                 false => self.timers.protection(entry),
             };
@@ -359,7 +353,7 @@ impl Connections {
         let mut surplus = ExpiryQueue::ALL.into_iter();
         let due = self.timers.next_expired(&self.entries, now).or_else(|| {
             self.counts.is_too_full().then_some(())?;
-            surplus.find_map(|class| self.evictable(class, now))
+            surplus.find_map(|class| self.timers.evictable(&self.entries, class, now))
         });
         let Some(id) = due else {
             self.timers.next_sweep = now + SWEEP;
@@ -372,21 +366,5 @@ impl Connections {
             Some(_) | None => Expiry::Idle,
         };
         Some((id, due))
-    }
-
-    /// Updates `seen` from the packets that the kernel's fast path has forwarded.
-    #[cold]
-    pub(crate) fn sync_last_use(
-        &mut self,
-        id: u32,
-        now: Instant,
-        last_use: impl Fn(&FiveTuple) -> Option<Instant>,
-    ) {
-        if self[id].is_established()
-            && let Some(used) = self.last_use(id, last_use)
-        {
-            let entry = &mut self.entries[id];
-            entry.seen = entry.seen.max(used.min(now));
-        }
     }
 }

@@ -114,6 +114,6 @@ impl Connections {
     }
 
     fn question(&self, id: u32) -> u32 {
-        self.seed.sign(&("question", self[id].flow))
+        self.entries.seed.sign(&("question", self[id].flow))
     }
 }

@@ -9,7 +9,7 @@ use model::Instant;
 use model::ids::VirtualServiceId;
 
 use super::shares::ByService;
-use super::{Connection, Connections};
+use super::{Connection, Entries};
 use crate::flow::{Direction, Flow, ReverseKey};
 use crate::{FiveTuple, IfaceId};
 
@@ -129,7 +129,7 @@ impl Connection {
     }
 }
 
-impl Connections {
+impl Entries {
     /// Returns the directions of a connection that pass through the ATM.
     pub(crate) fn halves(&self, id: u32) -> impl Iterator<Item = Half> + use<> {
         let replies = self.by_reverse_key.get(&self[id]).map(Half::Replies);
@@ -148,14 +148,14 @@ impl Connections {
             let change = Change::Forwarded(entry.flow, direction, iface);
             self.journal.push(change);
         } else {
-            self.entries[id].offloading = Offloading::Never;
+            self.get_mut(id).offloading = Offloading::Never;
             self.rebind(id);
         }
     }
 
     /// Notes that the kernel has got a quiet binding for a connection.
     pub(crate) fn set_quiet(&mut self, id: u32) {
-        self.entries[id].offloading = Offloading::Quiet;
+        self.get_mut(id).offloading = Offloading::Quiet;
     }
 
     /// Ends a connection's quiet bindings, if it has any.
@@ -170,7 +170,7 @@ impl Connections {
     #[inline]
     pub(crate) fn rebind(&mut self, id: u32) {
         if self[id].offloading == Offloading::Quiet {
-            self.entries[id].offloading = Offloading::No;
+            self.get_mut(id).offloading = Offloading::No;
         }
         if self.journal.is_on() {
             for half in self.halves(id) {
@@ -182,7 +182,7 @@ impl Connections {
     /// Has the bindings of a slice of entries written to an emptied map. Returns false if there are
     /// no entries from `first` on.
     pub(crate) fn bind_some(&mut self, first: usize, len: usize, now: Instant) -> bool {
-        let ids = self.entries.slice(first, len);
+        let ids = self.slice(first, len);
         for id in ids.clone() {
             // The time of its last packet is lost, and an open connection must not look idle.
             self.sync_last_use(id, now, |_| Some(now));
@@ -204,5 +204,21 @@ impl Connections {
         halves
             .filter_map(|half| read(&self.journal.five_tuple(half)?))
             .max()
+    }
+
+    /// Updates `seen` from the packets that the kernel's fast path has forwarded.
+    #[cold]
+    pub(crate) fn sync_last_use(
+        &mut self,
+        id: u32,
+        now: Instant,
+        last_use: impl Fn(&FiveTuple) -> Option<Instant>,
+    ) {
+        if self[id].is_established()
+            && let Some(used) = self.last_use(id, last_use)
+        {
+            let entry = self.get_mut(id);
+            entry.seen = entry.seen.max(used.min(now));
+        }
     }
 }

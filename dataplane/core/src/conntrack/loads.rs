@@ -205,7 +205,7 @@ mod tests {
 
     /// Discards the held packets of a connection.
     fn drain(connections: &mut Connections, id: u32) {
-        while connections.next_held(id, &mut Vec::new()).is_some() {}
+        while connections.entries.next_held(id, &mut Vec::new()).is_some() {}
     }
 
     fn remove(connections: &mut Connections, id: u32) {
@@ -290,7 +290,7 @@ mod tests {
                            }
                        }
                        Step::Ownership => {
-                           while let Some((id, _)) = connections.held.owner_from(0) {
+                           while let Some((id, _)) = connections.entries.held.owner_from(0) {
                                remove(&mut connections, id);
                            }
                            connections.begin_ownership(now);

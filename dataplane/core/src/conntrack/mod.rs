@@ -29,6 +29,7 @@ mod sticky;
 mod sync;
 mod wheel;
 
+use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use conf::Protocol;
@@ -40,7 +41,6 @@ pub(crate) use entry::{Connection, ECMP_HOLD_MAX};
 use entry::{FlowState, GRACE};
 use expiry::Timers;
 pub(crate) use expiry::{EXPIRE_BATCH, Expiry};
-use held::HeldPackets;
 use index::Index;
 pub(crate) use inquiry::Admission;
 use journal::Offloading;
@@ -54,19 +54,18 @@ use model::{Instant, SharedList};
 pub(crate) use owners::{ExpiryOwner, ExpiryOwners};
 use paged::Paged;
 use phases::Phases;
-use reverse::ReverseIndex;
 use scan::TableScan;
 use sequence::Trust;
 pub(crate) use sticky::Sticky;
 pub(crate) use sync::{SyncEvent, SyncState};
 use wheel::ExpiryQueue;
 
-use crate::flow::{Flow, ReverseKey};
-use crate::frame::{FrameInfo, Packet};
+use crate::flow::Flow;
+use crate::frame::Packet;
 use crate::hashing::ConfigMap;
 use crate::table::services::ServiceTable;
 use crate::transport::SegmentKind;
-use crate::{DropReason, FiveTuple, ForwardingTable, HashSeed, Limits};
+use crate::{DropReason, ForwardingTable, HashSeed, Limits};
 
 /// The state and age of a connection, as the active ATM sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,19 +94,13 @@ impl Offers {
 #[derive(Debug)]
 pub(crate) struct Connections {
     entries: Entries,
-    by_reverse_key: ReverseIndex,
     counts: Counts,
     timers: Timers,
     phases: Phases,
-    held: HeldPackets,
     sticky: Sticky,
-    journal: Journal,
-    owners: ExpiryOwners,
     /// The most recent timestamp that a caller has passed in.
     latest: Instant,
     scan: TableScan,
-    /// The secret behind the numbers in challenges.
-    seed: HashSeed,
 }
 
 impl Connections {
@@ -115,18 +108,13 @@ impl Connections {
     /// forwarding.
     pub(crate) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
-            entries: Entries::new(seed),
+            entries: Entries::new(limits, seed),
             timers: Timers::new(),
             phases: Phases::new(),
             counts: Counts::default(),
-            held: HeldPackets::new(limits.pending_max),
-            by_reverse_key: ReverseIndex::new(seed),
             sticky: Sticky::new(),
-            journal: Journal::default(),
             latest: Instant::BOOT,
-            owners: ExpiryOwners::default(),
             scan: TableScan::OVER,
-            seed: seed.clone(),
         }
     }
 
@@ -134,7 +122,7 @@ impl Connections {
     /// if they exceed a lower limit.
     pub(crate) const fn set_limit(&mut self, max: usize, services: usize) {
         (self.counts.max, self.counts.services) = (max, services);
-        self.held.services = services;
+        self.entries.held.services = services;
         self.sticky.set_max(max.saturating_mul(2));
     }
 
@@ -168,11 +156,7 @@ impl Connections {
     /// Sets which ATM expires which entries, and returns the previous setting.
     pub(crate) const fn set_owners(&mut self, owners: ExpiryOwners) -> ExpiryOwners {
         self.counts.has_ecmp = owners.has_ecmp;
-        std::mem::replace(&mut self.owners, owners)
-    }
-
-    pub(crate) const fn entries(&self) -> &Entries {
-        &self.entries
+        std::mem::replace(&mut self.timers.owners, owners)
     }
 
     pub(crate) const fn counts(&self) -> &Counts {
@@ -187,10 +171,6 @@ impl Connections {
         &mut self.timers
     }
 
-    pub(crate) const fn held(&self) -> &HeldPackets {
-        &self.held
-    }
-
     pub(crate) const fn sticky(&self) -> &Sticky {
         &self.sticky
     }
@@ -199,45 +179,12 @@ impl Connections {
         &mut self.sticky
     }
 
-    pub(crate) const fn journal(&self) -> &Journal {
-        &self.journal
-    }
-
-    pub(crate) const fn journal_mut(&mut self) -> &mut Journal {
-        &mut self.journal
-    }
-
     pub(crate) const fn owners(&self) -> &ExpiryOwners {
-        &self.owners
+        &self.timers.owners
     }
 
     pub(crate) const fn latest(&self) -> Instant {
         self.latest
-    }
-
-    pub(crate) fn find(&self, flow: Flow) -> Option<u32> {
-        self.entries.find(flow)
-    }
-
-    pub(crate) fn get(&self, flow: Flow) -> Option<&Connection> {
-        self.find(flow).map(|id| &self[id])
-    }
-
-    /// Returns a connection's state and age, taking fast-path traffic into account.
-    pub(crate) fn progress(
-        &self,
-        flow: Flow,
-        now: Instant,
-        last_use: impl Fn(&FiveTuple) -> Option<Instant>,
-    ) -> Option<Progress> {
-        let id = self.find(flow)?;
-        let entry = &self.entries[id];
-        let used = self.last_use(id, last_use).unwrap_or(entry.seen);
-        Some(Progress {
-            state: entry.standing().apparent().as_str(entry.protocol),
-            idle: now.saturating_since(entry.seen.max(used)),
-            age: self.entries.age(id, now),
-        })
     }
 
     /// Checks that another connection of `service` may wait for its record.
@@ -248,7 +195,7 @@ impl Connections {
         if counts.backlog.by_service.get(service) >= limit {
             return Err(DropReason::PendingFull);
         }
-        self.held.admit(service)
+        self.entries.held.admit(service)
     }
 
     /// Adds a connection, and returns its ID. If its first packet is `held`, the connection is
@@ -265,7 +212,9 @@ impl Connections {
         let state = held.map_or(FlowState::first(protocol), |_| FlowState::Pending);
         let id = self.insert((flow, binding), protocol, state, record, now);
         if let Some(packet) = held {
-            self.hold(id, packet).inspect_err(|_| self.remove(id))?;
+            self.entries
+                .hold(id, packet)
+                .inspect_err(|_| self.remove(id))?;
         }
         Ok(id)
     }
@@ -276,22 +225,6 @@ impl Connections {
         self.sync(id, SyncEvent::OpenRequested);
         self.set_state(id, FlowState::Pending, packet.now);
         Ok(())
-    }
-
-    /// Holds another packet of a pending connection.
-    pub(crate) fn hold(&mut self, id: u32, packet: &Packet<'_>) -> Result<(), DropReason> {
-        let (entry, bytes) = (&mut self.entries[id], packet.bytes());
-        let owner = (id, entry.flow.service());
-        entry.held = Some(self.held.put(owner, entry.held, bytes, &packet.frame)?);
-        Ok(())
-    }
-
-    /// Moves a connection's oldest held packet into `packet`, and returns its frame's metadata.
-    pub(crate) fn next_held(&mut self, id: u32, packet: &mut Vec<u8>) -> Option<FrameInfo> {
-        let entry = &mut self.entries[id];
-        let (frame, next) = self.held.take((entry.held?, entry.flow.service()), packet);
-        entry.held = next;
-        Some(frame)
     }
 
     /// Adds a connection from a committed record, even beyond `NumConnections`, which may have
@@ -314,14 +247,10 @@ impl Connections {
         };
         let id = self.insert((flow, binding), protocol, state, SyncState::Committed, now);
         self.set_users(id, users);
-        if self.owners.of(flow.service()) != ExpiryOwner::Local {
+        if self.timers.owners.of(flow.service()) != ExpiryOwner::Local {
             self.restart(id, now);
         }
         Some(id)
-    }
-
-    pub(crate) fn set_users(&mut self, id: u32, users: RefSet) {
-        self.entries[id].users = users;
     }
 
     /// Marks a connection's record as committed. If the connection is pending or was sent to its
@@ -346,48 +275,16 @@ impl Connections {
     /// Changes a connection's [`SyncState`], and the counts and bindings that depend on it.
     #[inline]
     pub(crate) fn sync(&mut self, id: u32, event: SyncEvent) {
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         let after = entry.record.after(event);
         if entry.record.relies_on_hashing() && !after.relies_on_hashing() {
             self.counts.unrecorded.remove(id, entry);
             self.rebind(id);
         }
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         if std::mem::replace(&mut entry.record, after) != after && after.relies_on_hashing() {
             self.counts.unrecorded.update_long_lived(&self.entries, id);
         }
-    }
-
-    /// Finds the connection that a server's packet belongs to.
-    pub(crate) fn find_reverse(&self, peer: &ReverseKey) -> Option<u32> {
-        self.by_reverse_key.find(peer, &self.entries)
-    }
-
-    /// Sets a connection's reverse key. Returns `false` if another connection already has that key,
-    /// in which case the server's packets never match this connection.
-    pub(crate) fn link(&mut self, id: u32, peer: Option<ReverseKey>) -> bool {
-        let entry = &mut self.entries[id];
-        if (entry.reverse_key.is_none() && peer.is_none()) || self.by_reverse_key.get(entry) == peer
-        {
-            return true;
-        }
-        for changed in [self.by_reverse_key.get(entry), peer].into_iter().flatten() {
-            self.journal.push(Change::Binding(Half::Replies(changed)));
-        }
-        self.by_reverse_key.remove(id, entry);
-        peer.is_none_or(|peer| self.by_reverse_key.add(peer, id, &mut self.entries))
-    }
-
-    /// Records that a connection's client is on this host.
-    #[cold]
-    pub(crate) fn set_local(&mut self, id: u32) {
-        if !std::mem::replace(&mut self.entries[id].is_local, true) {
-            self.rebind(id);
-        }
-    }
-
-    pub(crate) fn set_sampled(&mut self, id: u32, is_sampled: bool) {
-        self.entries[id].is_sampled = is_sampled;
     }
 
     /// Updates a connection for a packet from its server, which refreshes, closes or resets it.
@@ -404,7 +301,9 @@ impl Connections {
             (_, false) => self.touch(id, SegmentKind::Ack, now),
         }
         if matches!(kind, SegmentKind::Fin(_)) && self[id].state.is_connected() {
-            self.close_by_server(id);
+            self.set_doubt(id, Doubt::ClosedByServer);
+            self.phases
+                .schedule(id, &self.entries[id], &self.timers, self.latest);
         }
     }
 
@@ -420,7 +319,7 @@ impl Connections {
     #[inline]
     pub(crate) fn touch(&mut self, id: u32, kind: SegmentKind, now: Instant) {
         self.latest = now;
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         if entry.state == FlowState::Established
             && entry.doubt == Doubt::None
             && matches!(kind, SegmentKind::Ack | SegmentKind::Data(_))
@@ -432,10 +331,11 @@ impl Connections {
     }
 
     fn advance(&mut self, id: u32, kind: SegmentKind, now: Instant) {
-        if self[id].doubt != Doubt::None {
-            self.dispel_doubt(id, kind);
+        // A packet disproves a doubt, but acknowledgements go on after the server's FIN.
+        if (self[id].doubt, kind) != (Doubt::ClosedByServer, SegmentKind::Ack) {
+            self.set_doubt(id, Doubt::None);
         }
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         let after = entry.after(kind, now);
         if let SegmentKind::Fin(fin) = kind {
             entry.sequence = fin;
@@ -466,7 +366,7 @@ impl Connections {
     /// close record was committed.
     pub(crate) fn reopened(&mut self, id: u32) {
         self.sync(id, SyncEvent::Reopened);
-        self.entries[id].users = RefSet::EXCLUSIVE;
+        self.entries.get_mut(id).users = RefSet::EXCLUSIVE;
     }
 
     /// Removes a connection. The caller must have taken its held packets.
@@ -475,12 +375,11 @@ impl Connections {
             return;
         }
         self.rebind(id);
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         debug_assert!(!entry.has_held(), "a held packet without an end");
         let (flow, before) = (entry.flow, entry.standing());
         (entry.state, entry.doubt) = (FlowState::Gone, Doubt::None);
         self.counts.unrecorded.remove(id, entry);
-        self.by_reverse_key.remove(id, entry);
         self.count(id, before);
         self.timers.wheel.cancel(id);
         self.phases.cancel(id);
@@ -530,7 +429,9 @@ impl Connections {
             requested_phase: Phase::Active,
         };
         self.counts.unrecorded.add(&entry);
-        self.journal.push(Change::Binding(Half::Requests(flow)));
+        self.entries
+            .journal
+            .push(Change::Binding(Half::Requests(flow)));
         let id = self.entries.insert(entry, now);
         self.latest = now;
         self.set_state(id, state, now);
@@ -540,7 +441,7 @@ impl Connections {
     /// Changes a connection's state and reschedules its expiry. All transitions but removal go
     /// through here.
     fn set_state(&mut self, id: u32, state: FlowState, seen: Instant) {
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         let before = entry.standing();
         (entry.state, entry.seen) = (state, seen);
         if !state.is_connected() {
@@ -556,10 +457,11 @@ impl Connections {
         if state == FlowState::Pending {
             self.counts.backlog.waiting_since.get_or_insert(seen);
         }
-        self.scan.refresh(id);
+        self.entries.stale.remove(id);
         self.count(id, before);
         if self.phases.is_enabled {
-            self.schedule_update(id);
+            self.phases
+                .schedule(id, &self.entries[id], &self.timers, self.latest);
         }
     }
 
@@ -588,7 +490,7 @@ impl Connections {
 
     /// Moves a connection to another binding. The entry must not be free.
     pub(crate) fn set_binding(&mut self, id: u32, binding: Binding) {
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         let service = entry.flow.service();
         let before = std::mem::replace(&mut entry.binding, binding);
         let state = entry.standing().apparent();
@@ -601,11 +503,17 @@ impl Connections {
     }
 }
 
-impl std::ops::Index<u32> for Connections {
-    type Output = Connection;
+/// As a slice cannot break its vector, the entries' own methods cannot break counts or timers.
+impl Deref for Connections {
+    type Target = Entries;
 
-    #[inline]
-    fn index(&self, id: u32) -> &Connection {
-        &self.entries[id]
+    fn deref(&self) -> &Entries {
+        &self.entries
+    }
+}
+
+impl DerefMut for Connections {
+    fn deref_mut(&mut self) -> &mut Entries {
+        &mut self.entries
     }
 }

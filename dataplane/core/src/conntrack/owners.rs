@@ -90,13 +90,13 @@ impl Connections {
         now: Instant,
     ) {
         let entry = &self.entries[id];
-        let slot = self.owners.slot(entry.flow.service());
+        let slot = self.timers.owners.slot(entry.flow.service());
         let own = slot.map_or(RefSet::NONE, RefSet::only);
         let is_known = slot.is_some() && entry.record.is_unjoined() && entry.binding == binding;
         let is_same = is_known || (entry.record.is_recorded() && entry.binding == binding);
         let (waits, is_joined) = (entry.waits(), entry.record == SyncState::Joined);
         self.set_binding(id, binding);
-        self.entries[id].users = users;
+        self.entries.get_mut(id).users = users;
         self.apply_update(id, Update::default(), now);
         if waits {
             return self.sync(id, SyncEvent::RecordedWhilePending);
@@ -106,13 +106,13 @@ impl Connections {
         } else if !(is_joined && is_same && users.overlaps(own)) {
             self.sync(id, SyncEvent::Recorded);
         }
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         // Stop trusting the sequence number unless this ATM is the only user. Another ATM may
         // forward the rest of this connection, and a later connection on the same ports.
         let was_trusted =
             users != own && std::mem::replace(&mut entry.trust, Trust::None) != Trust::None;
         let (state, seen) = (entry.state, entry.seen);
-        if !is_same || (state == FlowState::Remote) == self.owners.must_expire(&self[id]) {
+        if !is_same || (state == FlowState::Remote) == self.timers.owners.must_expire(&self[id]) {
             self.restart(id, now);
         } else if was_trusted {
             self.set_state(id, state, seen);
@@ -123,9 +123,13 @@ impl Connections {
     /// it only if the record is new and all held packets are first packets.
     pub(crate) fn grant(&mut self, id: u32, begins: Option<u32>, now: Instant) {
         self.sync(id, SyncEvent::Granted);
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         entry.trust = Trust::None;
-        let own = self.owners.slot(entry.flow.service()).map(RefSet::only);
+        let own = self
+            .timers
+            .owners
+            .slot(entry.flow.service())
+            .map(RefSet::only);
         match begins.filter(|_| Some(entry.users) == own) {
             Some(sequence) => {
                 let first = FlowState::first(entry.protocol);
@@ -172,7 +176,7 @@ impl Connections {
     /// needed after a snapshot, which does not show when that user last forwarded a packet.
     pub(crate) fn restart_for_others(&mut self, id: u32, now: Instant) {
         let entry = &self.entries[id];
-        if let ExpiryOwner::Ecmp { slot, users } = self.owners.of(entry.flow.service())
+        if let ExpiryOwner::Ecmp { slot, users } = self.timers.owners.of(entry.flow.service())
             && entry.users.overlaps(users.without(RefSet::only(slot)))
         {
             self.restart(id, now);
@@ -183,8 +187,8 @@ impl Connections {
     /// timeout of an active connection begins at `now`.
     pub(super) fn restart(&mut self, id: u32, now: Instant) {
         // Another connection may have reused these ports without this ATM seeing it.
-        self.entries[id].trust = Trust::None;
-        if self.owners.must_expire(&self[id]) {
+        self.entries.get_mut(id).trust = Trust::None;
+        if self.timers.owners.must_expire(&self[id]) {
             self.restore_phase(id, now);
         } else {
             let is_active = self[id].recorded_phase == Phase::Active;

@@ -17,7 +17,7 @@ use super::doubt::Doubt;
 use super::entry::FlowState;
 use super::sequence::Trust;
 use super::wheel::Wheel;
-use super::{Connection, Connections};
+use super::{Connection, Connections, Entries, Timers};
 
 /// Updates wait for the next multiple of this interval, so that they share a log entry.
 const INTERVAL_NS: u64 = 1_000_000_000;
@@ -74,6 +74,54 @@ impl Phases {
         self.waiting = (end, count.saturating_add(1));
         if count < WAITING_MAX { end } else { now }
     }
+
+    /// Schedules an update after a connection's state or its time of last use has changed.
+    pub(super) fn schedule(&mut self, id: u32, entry: &Connection, timers: &Timers, now: Instant) {
+        if !timers.active || entry.is_leaving() {
+            return;
+        }
+        let is_active = entry.phase() == Phase::Active;
+        if !self.is_reported(entry, timers)
+            || (is_active && (entry.has_current_record() || planted::is(Bug::RevivalNotReplicated)))
+        {
+            return self.cancel(id);
+        }
+        let due = match entry.earliest_update(timers) {
+            _ if is_active && entry.protocol == Protocol::Tcp => now,
+            later if later > now => round_up(later),
+            _ => self.next_interval(now),
+        };
+        self.updates.schedule(id, due);
+    }
+
+    /// Returns whether a connection has changed while phases were not replicated.
+    pub(super) fn has_missed(&self, id: u32, entry: &Connection) -> bool {
+        !entry.has_current_record() && !self.updates.is_scheduled(id)
+    }
+
+    /// Moves up to `count` inherited entries to their places in their queues, the youngest first.
+    pub(super) fn sort_inherited(&mut self, count: u32, entries: &Entries, timers: &mut Timers) {
+        for _ in 0..count {
+            let Some((seen, id)) = self.unsorted.pop() else {
+                return self.unsorted.shrink_to_fit();
+            };
+            if entries[id].seen == seen {
+                timers.prepend(id, &entries[id]);
+            }
+        }
+    }
+
+    /// Returns whether this ATM sees all packets of a recorded connection.
+    fn is_reported(&self, entry: &Connection, timers: &Timers) -> bool {
+        let is_only_user = |slot| entry.users == RefSet::only(slot);
+        self.is_enabled
+            && entry.record.is_recorded()
+            && entry.state != FlowState::Remote
+            && timers
+                .owners
+                .slot(entry.flow.service())
+                .is_none_or(is_only_user)
+    }
 }
 
 impl Connection {
@@ -112,36 +160,19 @@ impl Connection {
             },
         )
     }
+
+    fn earliest_update(&self, timers: &Timers) -> Instant {
+        if self.is_half_open() && !self.is_recorded_as_closed() {
+            self.seen + HANDSHAKE_DELAY
+        } else if self.phase() == Phase::Idle && self.recorded_phase == Phase::Active {
+            self.seen + (timers.idle_timeout(self) / IDLE_PART).max(IDLE_DELAY_MIN)
+        } else {
+            self.seen
+        }
+    }
 }
 
 impl Connections {
-    /// Schedules the update of a connection that changed while phases were not replicated.
-    pub(super) fn catch_up_phase(&mut self, id: u32) {
-        if !self[id].has_current_record() && !self.phases.updates.is_scheduled(id) {
-            self.schedule_update(id);
-        }
-    }
-
-    /// Schedules an update after a connection's state or its time of last use has changed.
-    pub(super) fn schedule_update(&mut self, id: u32) {
-        let (entry, now) = (&self.entries[id], self.latest);
-        if !self.timers.active || entry.is_leaving() {
-            return;
-        }
-        let is_active = entry.phase() == Phase::Active;
-        if !self.reports_phase(entry)
-            || (is_active && (entry.has_current_record() || planted::is(Bug::RevivalNotReplicated)))
-        {
-            return self.phases.cancel(id);
-        }
-        let due = match self.earliest_update(entry) {
-            _ if is_active && entry.protocol == Protocol::Tcp => now,
-            later if later > now => round_up(later),
-            _ => self.phases.next_interval(now),
-        };
-        self.phases.updates.schedule(id, due);
-    }
-
     /// Passes the updates that are due to `send`, which returns false if the queue is full. Each
     /// entry examined decrements `budget`.
     pub(crate) fn send_updates(
@@ -151,23 +182,24 @@ impl Connections {
         mut send: impl FnMut(ConnectionKey, Update) -> bool,
     ) {
         while self.timers.active
-            && !self.scan.is_inheriting()
+            && !self.entries.stale.has_any()
             && *budget > 0
             && let Some(id) = self.phases.updates.pop(now)
         {
             *budget -= 1;
             let entry = &self.entries[id];
-            if !self.reports_phase(entry) {
+            if !self.phases.is_reported(entry, &self.timers) {
                 continue;
             }
-            let (earliest, (key, update)) = (self.earliest_update(entry), entry.update(now));
+            let (earliest, (key, update)) =
+                (entry.earliest_update(&self.timers), entry.update(now));
             if earliest > now {
                 self.phases.updates.schedule(id, round_up(earliest));
                 continue;
             }
             // A record that opens or closes the connection is under way, and says more.
             if !entry.is_leaving() && !entry.waits() && send(key, update) {
-                self.entries[id].requested_phase = update.phase;
+                self.entries.get_mut(id).requested_phase = update.phase;
             }
             self.phases.updates.schedule(id, round_up(now + RETRY));
         }
@@ -180,7 +212,7 @@ impl Connections {
     ) -> impl Iterator<Item = (ConnectionKey, Update)> {
         let is_wanted = !planted::is(Bug::UpdatesNotHandedOver);
         let ids = self.phases.updates.scheduled();
-        ids.filter(move |id| is_wanted && !self.scan.is_stale(*id))
+        ids.filter(move |id| is_wanted && !self.entries.stale.contains(*id))
             .map(move |id| self[id].update(now))
     }
 
@@ -195,7 +227,7 @@ impl Connections {
         self.latest = now;
         let is_inherited = self[id].state == FlowState::Inherited;
         let is_ours = self.timers.active && !is_inherited && self[id].state != FlowState::Remote;
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         if entry.requested_phase == entry.recorded_phase {
             entry.requested_phase = update.phase;
         }
@@ -209,7 +241,8 @@ impl Connections {
         } else if is_inherited && self.timers.active && !self.phases.updates.is_scheduled(id) {
             self.restore_phase(id, now);
         } else {
-            self.schedule_update(id);
+            self.phases
+                .schedule(id, &self.entries[id], &self.timers, self.latest);
         }
     }
 
@@ -220,7 +253,7 @@ impl Connections {
         // If this ATM succeeds itself, it may have seen a packet that the record does not show.
         let is_revived = self.phases.updates.is_scheduled(id) && entry.is_established();
         // Behind ECMP, a connection reuses a closed record without waiting for its update.
-        let is_ecmp = self.owners.slot(entry.flow.service()).is_some();
+        let is_ecmp = self.timers.owners.slot(entry.flow.service()).is_some();
         let is_protected = now < entry.seen + self.timers.protection(entry);
         let (state, trust) = match (entry.recorded_phase, entry.protocol) {
             _ if is_revived || planted::is(Bug::PhaseNotInherited) => {
@@ -243,11 +276,11 @@ impl Connections {
         // A handshake could not complete during the outage, so it gets its time again.
         let starts_again = state.is_inherited() || state == FlowState::HalfOpen;
         let seen = if starts_again { now } else { entry.seen };
-        let entry = &mut self.entries[id];
+        let entry = &mut self.entries.slots[id as usize];
         (entry.trust, entry.requested_phase) = (trust, entry.recorded_phase);
         if trust == Trust::Full {
             // The number of its FIN is unknown. A secret one leaves a forger nothing to aim at.
-            entry.sequence = self.seed.sign(&entry.flow);
+            entry.sequence = self.entries.seed.sign(&entry.flow);
         }
         self.set_state(id, state, seen);
         if self[id].has_current_record() {
@@ -255,40 +288,6 @@ impl Connections {
         }
         if !starts_again && self.timers.active {
             self.phases.unsorted.push((seen, id));
-        }
-    }
-
-    /// Moves up to `count` inherited entries to their places in their queues, the youngest first.
-    pub(super) fn sort_inherited(&mut self, count: u32) {
-        for _ in 0..count {
-            let Some((seen, id)) = self.phases.unsorted.pop() else {
-                return self.phases.unsorted.shrink_to_fit();
-            };
-            if self[id].seen == seen {
-                self.timers.prepend(id, &self.entries[id]);
-            }
-        }
-    }
-
-    /// Returns whether this ATM sees all packets of a recorded connection.
-    fn reports_phase(&self, entry: &Connection) -> bool {
-        let is_only_user = |slot| entry.users == RefSet::only(slot);
-        self.phases.is_enabled
-            && entry.record.is_recorded()
-            && entry.state != FlowState::Remote
-            && self
-                .owners
-                .slot(entry.flow.service())
-                .is_none_or(is_only_user)
-    }
-
-    fn earliest_update(&self, entry: &Connection) -> Instant {
-        if entry.is_half_open() && !entry.is_recorded_as_closed() {
-            entry.seen + HANDSHAKE_DELAY
-        } else if entry.phase() == Phase::Idle && entry.recorded_phase == Phase::Active {
-            entry.seen + (self.timers.idle_timeout(entry) / IDLE_PART).max(IDLE_DELAY_MIN)
-        } else {
-            entry.seen
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: each five-tuple belongs to at most one connection.
 
-use super::{Connection, Entries, Index};
+use super::{Change, Connection, Entries, Half, Index};
 use crate::conntrack::packed::Packer;
 use crate::flow::ReverseKey;
 use crate::{FiveTuple, HashSeed};
@@ -27,33 +27,47 @@ impl ReverseIndex {
         unpack(&self.packer, entry)
     }
 
-    pub(super) fn find(&self, peer: &ReverseKey, entries: &Entries) -> Option<u32> {
-        self.ids.find(peer, |id| self.get(&entries[id]))
-    }
-
-    /// Gives a reverse key to a connection that has none. Returns `false` if the key is taken.
-    pub(super) fn add(&mut self, peer: ReverseKey, id: u32, entries: &mut Entries) -> bool {
-        if self.find(&peer, entries).is_some() {
-            return false;
-        }
-        let key_of = |id: u32| unpack(&self.packer, &entries[id]);
-        self.ids.insert(&peer, id, key_of);
-        let tuple = FiveTuple {
-            protocol: peer.protocol,
-            source: (peer.server, peer.server_port).into(),
-            destination: (peer.peer, peer.peer_port).into(),
-        };
-        let entry = &mut entries[id];
-        entry.reverse_key = Some(self.packer.pack(&tuple, entry.flow.client()));
-        true
-    }
-
     #[inline]
     pub(super) fn remove(&mut self, id: u32, entry: &mut Connection) {
         if let (Some(peer), Some(packed)) = (self.get(entry), entry.reverse_key.take()) {
             self.ids.remove(&peer, id);
             self.packer.release(packed);
         }
+    }
+}
+
+impl Entries {
+    /// Finds the connection that a server's packet belongs to.
+    pub(crate) fn find_reverse(&self, peer: &ReverseKey) -> Option<u32> {
+        let index = &self.by_reverse_key;
+        index.ids.find(peer, |id| index.get(&self[id]))
+    }
+
+    /// Sets a connection's reverse key. Returns `false` if another connection already has that key,
+    /// in which case the server's packets never match this connection.
+    pub(crate) fn link(&mut self, id: u32, peer: Option<ReverseKey>) -> bool {
+        let before = self.by_reverse_key.get(&self[id]);
+        if before == peer {
+            return true;
+        }
+        for changed in [before, peer].into_iter().flatten() {
+            self.journal.push(Change::Binding(Half::Replies(changed)));
+        }
+        self.by_reverse_key.remove(id, &mut self.slots[id as usize]);
+        let Some(peer) = peer else { return true };
+        if self.find_reverse(&peer).is_some() {
+            return false;
+        }
+        let ReverseIndex { ids, packer } = &mut self.by_reverse_key;
+        ids.insert(&peer, id, |id| unpack(packer, &self.slots[id as usize]));
+        let tuple = FiveTuple {
+            protocol: peer.protocol,
+            source: (peer.server, peer.server_port).into(),
+            destination: (peer.peer, peer.peer_port).into(),
+        };
+        let entry = &mut self.slots[id as usize];
+        entry.reverse_key = Some(packer.pack(&tuple, entry.flow.client()));
+        true
     }
 }
 

@@ -13,7 +13,7 @@ use model::ids::VirtualServiceId;
 
 use super::entry::FlowState;
 use super::wheel::ExpiryQueue;
-use super::{Connections, SyncEvent};
+use super::{Connections, Entries, SyncEvent};
 use crate::flow::Flow;
 use crate::hashing::ConfigMap;
 
@@ -27,9 +27,6 @@ const FORGET_SLICE: u32 = 128;
 #[derive(Debug)]
 pub(super) struct TableScan {
     left: Range<u32>,
-    /// A bitmap of the entries that still belong to an earlier epoch. Empty when no scan is
-    /// running.
-    stale: Vec<u64>,
     ownership_began: Instant,
     /// Restricts the scan to entries of these services and users. If `None`, all entries are
     /// inherited. [`RefSet::ALL`] means that this ATM's role for the service has changed.
@@ -41,7 +38,6 @@ pub(super) struct TableScan {
 impl TableScan {
     pub(super) const OVER: Self = Self {
         left: 0..0,
-        stale: Vec::new(),
         ownership_began: Instant::BOOT,
         only: None,
         forgets: false,
@@ -51,27 +47,32 @@ impl TableScan {
         !self.left.is_empty()
     }
 
-    pub(super) const fn is_inheriting(&self) -> bool {
-        !self.stale.is_empty()
+    /// Starts a scan that inherits all entries.
+    fn mark_stale(&mut self, entries: &mut Entries, now: Instant) {
+        (self.left, self.ownership_began) = (entries.ids(), now);
+        entries.stale = Stale(vec![u64::MAX; self.left.len().div_ceil(64)]);
+    }
+}
+
+/// A bitmap of the entries that still belong to an earlier epoch. Empty when no scan is running.
+#[derive(Debug, Default)]
+pub(super) struct Stale(Vec<u64>);
+
+impl Stale {
+    pub(super) const fn has_any(&self) -> bool {
+        !self.0.is_empty()
     }
 
-    pub(super) fn is_stale(&self, id: u32) -> bool {
-        self.stale
-            .get(id as usize / 64)
-            .is_some_and(|bits| bits >> (id % 64) & 1 == 1)
+    pub(super) fn contains(&self, id: u32) -> bool {
+        let bits = self.0.get(id as usize / 64);
+        bits.is_some_and(|bits| bits >> (id % 64) & 1 == 1)
     }
 
     /// Marks an entry as belonging to the current epoch.
-    pub(super) fn refresh(&mut self, id: u32) {
-        if let Some(bits) = self.stale.get_mut(id as usize / 64) {
+    pub(super) fn remove(&mut self, id: u32) {
+        if let Some(bits) = self.0.get_mut(id as usize / 64) {
             *bits &= !(1 << (id % 64));
         }
-    }
-
-    /// Starts a scan that inherits the entries with these `ids`, which begin at 0.
-    fn mark_stale(&mut self, ids: Range<u32>, now: Instant) {
-        self.stale = vec![u64::MAX; ids.len().div_ceil(64)];
-        (self.left, self.ownership_began) = (ids, now);
     }
 }
 
@@ -101,13 +102,13 @@ impl Connections {
         self.latest = now;
         self.timers.start(now);
         self.scan.only = None;
-        self.scan.mark_stale(self.entries.ids(), now);
+        self.scan.mark_stale(&mut self.entries, now);
     }
 
     /// Restarts the timeouts of entries whose expiry owner has changed. `changed` selects them by
     /// service and user. Other entries are unaffected.
     pub(crate) fn inherit_some(&mut self, changed: &[(VirtualServiceId, RefSet)], now: Instant) {
-        if self.scan.is_inheriting() && self.scan.only.is_none() {
+        if self.entries.stale.has_any() && self.scan.only.is_none() {
             // Finish the running epoch scan first, so that entries created in this epoch are not
             // inherited.
             for id in self.scan.left.clone() {
@@ -120,7 +121,7 @@ impl Connections {
             *known = known.with(*users);
         }
         self.latest = now;
-        self.scan.mark_stale(self.entries.ids(), now);
+        self.scan.mark_stale(&mut self.entries, now);
     }
 
     /// Starts removing unreplicated connections, which are lost now that another ATM is active.
@@ -193,8 +194,10 @@ impl Connections {
             .collect();
         for &id in &ids {
             self.inherit(id);
-            self.catch_up_phase(id);
             let entry = &self.entries[id];
+            if self.phases.has_missed(id, entry) {
+                self.phases.schedule(id, entry, &self.timers, self.latest);
+            }
             if self.timers.active
                 && entry.queue().is_some()
                 && self.timers.wheel.is_queued(id) != self.timers.queue_of(entry).is_some()
@@ -203,8 +206,9 @@ impl Connections {
             }
         }
         if !self.scan.is_running() {
-            self.scan = TableScan::OVER;
-            self.sort_inherited(SLICE);
+            (self.scan, self.entries.stale) = (TableScan::OVER, Stale::default());
+            self.phases
+                .sort_inherited(SLICE, &self.entries, &mut self.timers);
         }
         ids
     }
@@ -212,17 +216,17 @@ impl Connections {
     /// Moves a connection into the current epoch, if it still belongs to an earlier one.
     #[inline(always)]
     pub(crate) fn inherit(&mut self, id: u32) {
-        if self.scan.is_inheriting() {
+        if self.entries.stale.has_any() {
             self.inherit_if_stale(id);
         }
     }
 
     #[cold]
     fn inherit_if_stale(&mut self, id: u32) {
-        if !self.scan.is_stale(id) {
+        if !self.entries.stale.contains(id) {
             return;
         }
-        self.scan.refresh(id);
+        self.entries.stale.remove(id);
         let entry = &self.entries[id];
         let only = self.scan.only.as_ref();
         let users = only.map(|only| only.get(&entry.flow.service()).copied().unwrap_or_default());

@@ -14,7 +14,7 @@ use model::Instant;
 
 use super::entries::TICK;
 use super::entry::FlowState;
-use super::{Connection, Connections};
+use super::{Connection, Connections, Entries};
 use crate::flow::REPEAT_WINDOW;
 use crate::transport::SegmentKind;
 
@@ -59,44 +59,45 @@ impl Connection {
             && (milliseconds(now).wrapping_sub(self.sequence) < PROMPT_MS
                 || now >= self.seen + HANDSHAKE_MAX)
     }
-}
-
-impl Connections {
-    /// Records the sequence number of the segment that opened a connection.
-    pub(crate) fn set_initial_sequence(&mut self, id: u32, sequence: u32) {
-        let entry = &mut self.entries[id];
-        (entry.sequence, entry.trust) = (sequence, Trust::Full);
-    }
 
     /// Returns whether a SYN with this number leaves it open if the entry's connection has ended.
     /// A retransmitted SYN does not, so that a client whose challenge is lost is still served.
-    pub(crate) fn is_doubtful(&self, id: u32, syn: u32, now: Instant) -> bool {
-        let entry = &self[id];
+    pub(crate) fn is_doubtful(&self, syn: u32, now: Instant) -> bool {
         // Another ATM may have forwarded the first SYN, whose SYN-ACK can still arrive.
-        let is_foreign = entry.state.is_inherited() || entry.state == FlowState::Remote;
-        let is_repeated = (entry.trust != Trust::None && entry.sequence == syn)
-            || (is_foreign && now < entry.seen + REPEAT_WINDOW);
-        let may_live = entry.may_be_alive() || (entry.is_open() && !entry.is_half_open());
-        may_live && !is_repeated && !entry.is_refuted() && !entry.is_busy(now)
+        let is_foreign = self.state.is_inherited() || self.state == FlowState::Remote;
+        let is_repeated = (self.trust != Trust::None && self.sequence == syn)
+            || (is_foreign && now < self.seen + REPEAT_WINDOW);
+        let may_live = self.may_be_alive() || (self.is_open() && !self.is_half_open());
+        may_live && !is_repeated && !self.is_refuted() && !self.is_busy(now)
     }
+}
 
-    /// Notes a doubtful SYN, and returns the acknowledgement number for its challenge. A client
-    /// that is connecting replies to such a wrong number with an RST that has it as its sequence
-    /// number. A connected one does not, and a blind forger never learns it.
-    pub(crate) fn challenge(&mut self, id: u32, syn: u32, now: Instant) -> u32 {
-        self.update_trust(id, SegmentKind::Syn, syn, now);
-        self.seed.sign(&(self[id].flow, syn))
+impl Entries {
+    /// Records the sequence number of the segment that opened a connection.
+    pub(crate) fn set_initial_sequence(&mut self, id: u32, sequence: u32) {
+        let entry = self.get_mut(id);
+        (entry.sequence, entry.trust) = (sequence, Trust::Full);
     }
 
     /// Returns true if an RST with this sequence number answers the entry's challenge.
     pub(crate) fn accept_answer(&mut self, id: u32, sequence: u32, now: Instant) -> bool {
-        let entry = &mut self.entries[id];
+        let entry = &mut self.slots[id as usize];
         let is_answer = entry.trust == Trust::Tentative
             && sequence == self.seed.sign(&(entry.flow, entry.sequence));
         if is_answer {
             (entry.trust, entry.sequence) = (Trust::Refuted, milliseconds(now));
         }
         is_answer
+    }
+}
+
+impl Connections {
+    /// Notes a doubtful SYN, and returns the acknowledgement number for its challenge. A client
+    /// that is connecting replies to such a wrong number with an RST that has it as its sequence
+    /// number. A connected one does not, and a blind forger never learns it.
+    pub(crate) fn challenge(&mut self, id: u32, syn: u32, now: Instant) -> u32 {
+        self.update_trust(id, SegmentKind::Syn, syn, now);
+        self.entries.seed.sign(&(self[id].flow, syn))
     }
 
     /// Checks a sequence number sent by the connection's initiator. Call this before
@@ -119,7 +120,7 @@ impl Connections {
     fn update_trust(&mut self, id: u32, kind: SegmentKind, sequence: u32, now: Instant) {
         let is_tentative = self[id].trust == Trust::Tentative;
         let is_proven = is_tentative && self.entries.age(id, now) > self.timers.timeout + TICK;
-        let entry = &mut self.entries[id];
+        let entry = self.entries.get_mut(id);
         if is_tentative {
             if kind != SegmentKind::Syn && sequence.wrapping_sub(entry.sequence) >= WINDOW {
                 entry.trust = Trust::None;

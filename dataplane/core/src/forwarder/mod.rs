@@ -107,8 +107,8 @@ impl Forwarder {
     }
 
     /// Returns the number of connections in the table, including pending ones.
-    pub const fn connections(&self) -> usize {
-        self.pipeline.flows.connections.entries().len()
+    pub fn connections(&self) -> usize {
+        self.pipeline.flows.connections.len()
     }
 
     /// Returns the connection counts by virtual service and server. An ATM that is not active
@@ -139,7 +139,7 @@ impl Forwarder {
     /// Lists the connections in `count` table entries, except ECMP connections that only other ATMs
     /// forward. Start with `from` = 0. A connection that opens between two calls may be missed.
     pub fn list_connections(&self, from: usize, count: usize) -> crate::Listing {
-        self.pipeline.flows.connections.entries().list(from, count)
+        self.pipeline.flows.connections.list(from, count)
     }
 
     /// Returns the MAC address of a next hop towards servers, if it is resolved.

@@ -75,7 +75,7 @@ impl Forwarder {
 
     /// Returns when [`update_kernel`](Self::update_kernel) is due, if no frame or request comes.
     pub fn next_update(&self) -> Option<Instant> {
-        let has_changes = self.pipeline.flows.connections.journal().len() > 0;
+        let has_changes = self.pipeline.flows.connections.journal.len() > 0;
         has_changes
             .then_some(Instant::BOOT)
             .or(self.offloader.poll_timeout())

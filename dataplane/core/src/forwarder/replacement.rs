@@ -149,7 +149,7 @@ impl FlowTracker {
         with: &mut Replacement,
         now: Instant,
     ) -> bool {
-        let ids = self.connections.entries().slice(with.next, SLICE);
+        let ids = self.connections.slice(with.next, SLICE);
         with.next += SLICE;
         let (connections, is_last) = (&mut self.connections, ids.len() < SLICE);
         match step {

@@ -42,7 +42,7 @@ impl Writes {
         half: Half,
     ) -> Option<Offloaded> {
         let connections = &cx.flows.connections;
-        let Some(tuple) = connections.journal().five_tuple(half) else {
+        let Some(tuple) = connections.journal.five_tuple(half) else {
             self.lacks_service = true;
             return None;
         };
@@ -87,7 +87,7 @@ impl Writes {
         let is_fit = entry.is_steady(direction) && entry.suits_kernel() && !is_own;
         (is_fit && may_bypass(&cx.routing.table, entry)).then_some(())?;
         let half = connections.halves(id).nth(direction as usize)?;
-        let tuple = connections.journal().five_tuple(half)?;
+        let tuple = connections.journal.five_tuple(half)?;
         self.push(half, &tuple, binding(entry, direction, iface, Mode::Quiet));
         cx.flows.connections.set_quiet(id);
         Some(offloaded)

@@ -86,14 +86,15 @@ impl Offloader {
         if self.phase != Phase::Empty {
             self.phase = Phase::Clearing;
         }
-        cx.flows.connections.journal_mut().restart(false);
+        cx.flows.connections.journal.restart(false);
         self.unwritten.clear();
         self.lacks_service = false;
     }
 
     /// Takes note of the table that has just been installed.
     pub(crate) fn follow_table(&mut self, cx: &mut Context<'_>, old: &ServiceTable) {
-        let (journal, mut has_other_keys) = (cx.flows.connections.journal_mut(), false);
+        let journal = &mut cx.flows.connections.journal;
+        let mut has_other_keys = false;
         for service in cx.routing.table.services() {
             let end = (service.vip, service.protocol);
             let before = journal.set_service(service.id, end);
@@ -173,7 +174,7 @@ impl Offloader {
             self.watched.clear();
             return 0;
         };
-        let mut changes = cx.flows.connections.journal_mut().take();
+        let mut changes = cx.flows.connections.journal.take();
         let doubted = in_doubt.changed.replace(Vec::new()).into_iter().flatten();
         changes.extend(doubted.map(|flow| Change::Binding(Half::Requests(flow))));
         if self.next_try <= now {
@@ -205,8 +206,8 @@ impl Offloader {
         let lease = cx.gate.lease().filter(|_| !cx.gate.is_loading)?;
         let connections = &mut cx.flows.connections;
         if self.phase == Phase::Empty {
-            connections.journal_mut().restart(true);
-            connections.journal_mut().push(Change::Routes);
+            connections.journal.restart(true);
+            connections.journal.push(Change::Routes);
             self.unwritten = in_doubt.keys().map(Half::Requests).collect();
             self.phase = Phase::Loading(0);
         }

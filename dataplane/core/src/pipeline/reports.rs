@@ -19,9 +19,9 @@ impl Pipeline {
         let &Reported { flow, server, .. } = report;
         let (segment, cx) = (&report.segment, &mut self.context());
         let mut known = cx.flows.connections.find(flow);
-        let (mut is_bound, unchanged) = (report.is_new, cx.flows.connections.journal().len());
+        let (mut is_bound, unchanged) = (report.is_new, cx.flows.connections.journal.len());
         if !report.is_reply && known.is_some_and(|id| cx.remove_reused_hashed(id, segment)) {
-            cx.flows.connections.journal_mut().truncate(unchanged);
+            cx.flows.connections.journal.truncate(unchanged);
             (known, is_bound) = (None, true);
         }
         match known {
@@ -65,7 +65,7 @@ impl Pipeline {
         if collides(cx, flow, server) {
             return self.rebind(flow, server);
         }
-        let unchanged = cx.flows.connections.journal().len();
+        let unchanged = cx.flows.connections.journal.len();
         let Ok(id) = cx.open_hashed(flow, server, &report.segment, now) else {
             affinity.exclusive.note_overflow(cx, flow, now);
             return self.rebind(flow, server);
@@ -73,7 +73,7 @@ impl Pipeline {
         cx.link(id);
         cx.counters.count_event(Event::ConnectionOffloaded);
         if is_bound {
-            cx.flows.connections.journal_mut().truncate(unchanged);
+            cx.flows.connections.journal.truncate(unchanged);
         }
     }
 

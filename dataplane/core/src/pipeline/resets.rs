@@ -57,7 +57,7 @@ impl Pipeline {
             return;
         };
         let (connections, routing) = (&mut self.flows.connections, &mut self.routing);
-        let ids = connections.entries().slice(scan.from, SLICE);
+        let ids = connections.slice(scan.from, SLICE);
         for id in ids.clone() {
             let entry = &connections[id];
             let (flow, is_local) = (entry.flow, entry.is_local);

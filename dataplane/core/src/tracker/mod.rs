@@ -123,7 +123,7 @@ impl FlowTracker {
     /// Notes a change that the kernel's fast path must follow.
     #[inline]
     pub(crate) fn journal(&mut self, change: Change) {
-        self.connections.journal_mut().push(change);
+        self.connections.journal.push(change);
     }
 
     /// Returns the service and the server of a connection.
@@ -173,7 +173,7 @@ impl FlowTracker {
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
         let entry = &self.connections[id];
-        if entry.is_half_open() && entry.is_unrecorded() && self.connections.journal().is_on() {
+        if entry.is_half_open() && entry.is_unrecorded() && self.connections.journal.is_on() {
             self.lost_handshakes.insert(entry.flow, now);
         }
         if entry.record.is_local() {
@@ -262,7 +262,7 @@ impl FlowTracker {
             if let Some((is_listed, _)) = self.socket_lists.look_up(table, &self.connections[id]) {
                 self.connections.set_listed(id, is_listed);
             }
-            if self.connections.journal().is_on() && !may_bypass(table, &self.connections[id]) {
+            if self.connections.journal.is_on() && !may_bypass(table, &self.connections[id]) {
                 self.connections.rebind(id);
             }
         }

@@ -58,7 +58,7 @@ impl SocketLists {
     ) {
         self.by_server.insert(server, (list, now));
         if self.next_scan.is_none_or(|due| due <= now) {
-            let entries = u32::try_from(connections.entries().len()).unwrap_or(u32::MAX);
+            let entries = u32::try_from(connections.len()).unwrap_or(u32::MAX);
             let interval = SCAN_INTERVAL + SCAN_PAUSE_EACH * entries;
             self.by_server
                 .retain(|_, (_, at)| now < *at + interval + LIST_AGE_MAX);

@@ -143,7 +143,7 @@ impl Atms {
     }
 
     /// Returns the number of entries in the active ATM's table.
-    pub(crate) const fn entries(&self) -> usize {
+    pub(crate) fn entries(&self) -> usize {
         self.forwarders[self.active].connections()
     }
 

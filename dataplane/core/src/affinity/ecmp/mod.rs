@@ -245,7 +245,7 @@ impl Ecmp {
         match wait.intent {
             Intent::Open => cx.flows.connections.admit_pending(flow.service())?,
             Intent::Move | Intent::Trial(_) | Intent::Known | Intent::Unknown => {
-                cx.flows.connections.held().admit(flow.service())?
+                cx.flows.connections.held.admit(flow.service())?
             }
         }
         let proposal = proposal(cx, flow, wait.intent, recorded, now)?;

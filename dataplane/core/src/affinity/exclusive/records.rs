@@ -273,7 +273,7 @@ pub(crate) fn record_reuse<S: Sink>(
         }
         Replication::Async | Replication::None => return Ok(false),
     }
-    connections.held().admit(flow.service())?;
+    connections.held.admit(flow.service())?;
     if !request_open(cx, flow, binding, permit) {
         return Err(DropReason::ReplicatorFull);
     }

@@ -353,13 +353,13 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
             counters.verdict(Verdict::Held),
             ended
                 + counters.event(Event::HeldReleased)
-                + rig.forwarder.pipeline.flows.connections.held().len() as u64
+                + rig.forwarder.pipeline.flows.connections.held.len() as u64
                 + rig.forwarder.pipeline.flows.switchover.len() as u64
                 + rig.forwarder.pipeline.flows.fragments.held() as u64,
             "every held frame has an end"
         );
         prop_assert!(
-            rig.forwarder.pipeline.flows.connections.held().len() <= 10
+            rig.forwarder.pipeline.flows.connections.held.len() <= 10
                 && rig.forwarder.connections() <= 200,
             "P6"
         );

@@ -130,7 +130,6 @@ fn an_idle_client_is_asked_for_a_segment_until_it_sends_one() {
         let connections = &rig.forwarder.pipeline.flows.connections;
         assert!(
             connections
-                .entries()
                 .ids()
                 .all(|id| !connections[id].counts_for_client())
         );
