@@ -50,8 +50,9 @@ struct direct {
 
 // The firewall's verdicts on the packets of one connection.
 struct admission {
-	// The number of admitted packets whose clones are still queued.
-	__u64 clones;
+	// The number of admitted packets whose clones are still queued. Several CPUs may have
+	// packets of one flow.
+	__s64 clones;
 	// The time until which a UDP flow counts as established. Each datagram extends it.
 	__u64 established_until;
 };
@@ -264,14 +265,14 @@ INLINE bool take_admission(struct __sk_buff *skb, volatile struct shared *shared
 		return false;
 	load_transport(skb, packet);
 	struct admission *admission = map_lookup_elem(&atm_admitted, &packet->key);
-	if (!admission || !admission->clones) {
+	if (!admission || admission->clones <= 0) {
 		__sync_fetch_and_add(&shared->refused, 1);
 		return false;
 	}
-	admission->clones--;
+	__sync_fetch_and_add(&admission->clones, -1);
 	if (packet->key.protocol == IPPROTO_UDP)
 		admission->established_until = ktime_get_boot_ns() + FLOW_NS;
-	else if (!admission->clones)
+	else if (admission->clones <= 0)
 		map_delete_elem(&atm_admitted, &packet->key);
 	return true;
 }
@@ -368,12 +369,12 @@ INLINE int admit(struct __sk_buff *skb, __u8 protocol)
 		return 0;
 	packet->key.protocol = protocol;
 	skb_load_bytes(skb, 0, &packet->key.ports, 4);
-	struct admission *admission = map_lookup_elem(&atm_admitted, &packet->key);
 	packet->admission = (struct admission){ .clones = 1 };
+	if (!map_update_elem(&atm_admitted, &packet->key, &packet->admission, BPF_NOEXIST))
+		return 0;
+	struct admission *admission = map_lookup_elem(&atm_admitted, &packet->key);
 	if (admission)
-		admission->clones++;
-	else
-		map_update_elem(&atm_admitted, &packet->key, &packet->admission, BPF_ANY);
+		__sync_fetch_and_add(&admission->clones, 1);
 	return 0;
 }
 

@@ -1,7 +1,9 @@
 //! The host's firewall judges each new balanced connection, and no change of it hurts (ADR-0054).
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use chaos_tests::lab::{LINES_PORT, format_mac};
@@ -10,6 +12,7 @@ use chaos_tests::nemesis::Fault;
 use chaos_tests::services::Flow;
 use dataplane_bpf::Lasting;
 use dataplane_bpf::testing::lacks_bpf;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::scenarios::{Family, Method, Path, Scenario, Vips, http_and_udp_work};
 use crate::common::{
@@ -199,6 +202,43 @@ fn the_fast_path_opens_only_admitted_connections() {
     for _ in 0..3 {
         assert_eq!(cluster.run_script("client", &script), "0.000000");
     }
+}
+
+/// A resolver's threads send the queries for A and AAAA from one socket.
+#[test]
+fn the_first_datagrams_of_a_flow_are_admitted_on_two_cpus_at_once() {
+    let scenario = scenario(&[Method::Direct], Vips::V4, Family::V4);
+    let Some(cluster) = (!lacks_bpf()).then(|| scenario.start()).flatten() else {
+        return;
+    };
+    deny_by_default(&cluster, &cluster.atms(), "ct state new accept");
+    wait_for_screens(&cluster);
+    http_and_udp_work(&cluster);
+    let refused = cluster.counter_total("receive-firewall");
+    let open = || Vec::from_iter((0..400).map(|_| UdpSocket::bind("0.0.0.0:0").unwrap()));
+    let (sockets, arrivals) = (cluster.inside("client", open), AtomicUsize::new(0));
+    let (allowed, to) = (sched_getaffinity(None).unwrap(), (cluster.vip(), ECHO_PORT));
+    let cpus = Vec::from_iter(
+        (0..CpuSet::MAX_CPU)
+            .filter(|it| allowed.is_set(*it))
+            .take(2),
+    );
+    let send = |cpu| {
+        let mut only = CpuSet::new();
+        only.set(cpu);
+        sched_setaffinity(None, &only).unwrap();
+        for (round, socket) in (1..).zip(&sockets) {
+            arrivals.fetch_add(1, Ordering::SeqCst);
+            while arrivals.load(Ordering::SeqCst) < round * cpus.len() {
+                std::hint::spin_loop();
+            }
+            let _counted_below = socket.send_to(b"query", to);
+        }
+    };
+    thread::scope(|scope| cpus.iter().for_each(|cpu| _ = scope.spawn(|| send(*cpu))));
+    http_and_udp_work(&cluster);
+    assert!(cluster.counter_total("connection-opened") > sockets.len() as u64 / 2);
+    assert_eq!(cluster.counter_total("receive-firewall"), refused);
 }
 
 #[test]
