@@ -415,6 +415,16 @@ INLINE bool is_kept_from_floating(struct packet *packet, volatile struct shared 
 	return fenced && *fenced & FENCE_ALWAYS;
 }
 
+INLINE struct key *reverse_key(struct packet *packet)
+{
+	struct key *key = &packet->reversed;
+	*key = packet->key;
+	copy(key->addresses.source, packet->key.addresses.destination, 16);
+	copy(key->addresses.destination, packet->key.addresses.source, 16);
+	key->ports = packet->key.ports >> 16 | packet->key.ports << 16;
+	return key;
+}
+
 // Returns whether a NAT server's packet replies to the kernel, rather than to the forwarder. A
 // client may reuse its port for the VIP. That SYN-ACK follows no SYN, and ends the old connection.
 INLINE bool is_direct_reply(struct packet *packet, const struct guarded *server)
@@ -423,12 +433,7 @@ INLINE bool is_direct_reply(struct packet *packet, const struct guarded *server)
 	const __u64 *checked_from = (const void *)server->checked_from;
 	if (to[0] == checked_from[0] && to[1] == checked_from[1])
 		return true;
-	struct key *request = &packet->reversed;
-	*request = packet->key;
-	copy(request->addresses.source, packet->key.addresses.destination, 16);
-	copy(request->addresses.destination, packet->key.addresses.source, 16);
-	request->ports = packet->key.ports >> 16 | packet->key.ports << 16;
-	struct direct *direct = map_lookup_elem(&atm_direct, request);
+	struct direct *direct = map_lookup_elem(&atm_direct, reverse_key(packet));
 	if (!direct)
 		return false;
 	const __u64 now = ktime_get_boot_ns();
@@ -491,6 +496,21 @@ SEC("classifier") int atm_guard(struct __sk_buff *skb)
 	return show_to_firewall(skb, packet);
 }
 
+// Takes the replies to this packet off the fast path. The client may have had the same port for a
+// VIP, whose binding would translate them and keep them from the host.
+INLINE void unbind_replies(struct packet *packet)
+{
+	struct key *key = reverse_key(packet);
+	if (!key->is_ipv6) {
+		const __u32 server = key->addresses.source[3], client = key->addresses.destination[3];
+		key->addresses = (struct addresses){ .source[0] = server, .destination[0] = client };
+	}
+	void *bindings = only(&atm_bindings);
+	struct binding *binding = bindings ? map_lookup_elem(bindings, key) : 0;
+	if (binding)
+		binding->seal = 0;
+}
+
 // Notes a packet that the kernel sends to a service port of a NAT server. Conntrack is not used,
 // because it would apply to all of the host's traffic.
 INLINE void track_direct(struct __sk_buff *skb, struct packet *packet)
@@ -505,6 +525,8 @@ INLINE void track_direct(struct __sk_buff *skb, struct packet *packet)
 	load_transport(skb, packet);
 	if (!has_port(packet, server->reply_ports, destination_port(packet)))
 		return;
+	if (packet->key.protocol == IPPROTO_UDP || packet->flags & SYN)
+		unbind_replies(packet);
 	struct direct *direct = map_lookup_elem(&atm_direct, &packet->key);
 	if (!direct) {
 		packet->direct = (struct direct){};

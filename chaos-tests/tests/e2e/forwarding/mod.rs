@@ -16,6 +16,7 @@ mod nat_ports;
 mod path_mtu;
 mod pnet;
 pub(crate) mod replies;
+mod routed_nat_servers;
 mod routers;
 pub(crate) mod scenarios;
 mod stale_neighbours;

@@ -52,6 +52,12 @@ fn milliseconds(now: Instant) -> u32 {
 }
 
 impl Connection {
+    /// Returns whether this connection is closed, and a SYN-ACK answers a SYN that was not its own.
+    pub(crate) fn is_replaced_by(&self, acknowledgement: u32) -> bool {
+        let distance = acknowledgement.wrapping_sub(self.sequence).cast_signed();
+        self.is_over() && !self.may_be_alive() && distance.unsigned_abs() > WINDOW
+    }
+
     /// Returns whether a SYN after a challenge may go to another server. It may not if the old
     /// server could still have its handshake, because the two SYN-ACKs would race (P2).
     pub(crate) fn may_move_after_challenge(&self, now: Instant) -> bool {

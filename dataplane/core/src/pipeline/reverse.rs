@@ -79,6 +79,9 @@ impl Pipeline {
                     peer_port: segment.destination_port,
                 };
                 if let Some(id) = self.flows.connections.find_reverse(&key) {
+                    if segment.accepts && self.evict_replaced(id, &segment, packet, out) {
+                        return None;
+                    }
                     (self.replying(id), Some(segment))
                 } else if let Some(outcome) = self.handle_probe_reply(key, packet, out) {
                     return Some(outcome);
@@ -118,6 +121,26 @@ impl Pipeline {
         }
         self.flows.count_lost_fragments(&mut self.counters);
         Some(sent)
+    }
+
+    /// Evicts a closed connection if its server accepts another one from the same port, which the
+    /// client must have opened to the server's own address. Returns whether it did.
+    fn evict_replaced(
+        &mut self,
+        id: u32,
+        accept: &Segment,
+        packet: &Packet<'_>,
+        out: &mut impl Sink,
+    ) -> bool {
+        let Replying { flow, server, .. } = self.replying(id);
+        self.flows.connections[id].is_replaced_by(accept.acknowledgement)
+            && self.routing.came_from_server(server, packet.frame)
+            && !self.is_ecmp(flow)
+            && (self.permit_for((flow.service(), server), packet, out)).is_ok_and(|mut permit| {
+                let (affinity, cx) = &mut self.split();
+                let evicted = affinity.exclusive.evict(cx, id, packet.now, &mut permit);
+                evicted.is_ok()
+            })
     }
 
     fn replying(&self, id: u32) -> Replying {

@@ -211,7 +211,7 @@ impl Exclusive {
     }
 
     /// Ends a connection and removes it at once, so that a new one can take its key or port.
-    fn evict<S: Sink>(
+    pub(crate) fn evict<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
         id: u32,

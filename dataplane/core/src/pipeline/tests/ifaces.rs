@@ -107,10 +107,11 @@ fn nat_between_two_networks() {
         assert_eq!(sent(&mut rig), [(BACK, frame)]);
     }
     for (flags, data) in [(SYN | ACK, &b""[..]), (ACK, b"answer"), (RST, b"")] {
-        let reply = Packet::tcp((SERVER, NAT), (CLIENT, 9), flags, data);
+        let acknowledging = |segment| blind::numbered(segment, 8, 0x0102_0305);
+        let reply = acknowledging(Packet::tcp((SERVER, NAT), (CLIENT, 9), flags, data));
         let verdict = behind(&mut rig, &reply.frame(SERVER_MAC, ATM_BEHIND));
         assert_eq!(verdict, Verdict::Transmit);
-        let packet = Packet::tcp((VIP, NAT), (CLIENT, 9), flags, data);
+        let packet = acknowledging(Packet::tcp((VIP, NAT), (CLIENT, 9), flags, data));
         let frame = packet.with(|p| p.ttl -= 1).frame(ATM, ROUTER);
         assert_eq!(sent(&mut rig), [(IfaceId::FIRST, frame)]);
     }

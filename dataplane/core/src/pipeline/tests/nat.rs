@@ -87,6 +87,28 @@ fn a_connection_by_nat_in_both_directions() {
     assert_eq!(rig.forwarder.connections(), 0, "the server's RST ended it");
 }
 
+/// The client goes on to the server's own address from the same port, and the host routes that.
+#[test]
+fn a_closed_connection_leaves_the_replies_of_the_next_one_to_the_host() {
+    let mut rig = rig();
+    let reply = |rig: &mut Rig, flags, acknowledged| {
+        let reply = blind::numbered(from_server((CLIENT, 9), NAT, flags, b""), 8, acknowledged);
+        rig.raw(&reply.frame(SERVER_MAC, ATM))
+    };
+    let (own, other) = (0x0102_0305, 0x7000_0000);
+    for flags in [SYN, ACK] {
+        assert_eq!(rig.tcp(9, NAT, flags), Verdict::Transmit);
+    }
+    assert_eq!(reply(&mut rig, SYN | ACK, other), Verdict::Transmit);
+    assert_eq!(rig.tcp(9, NAT, FIN | ACK), Verdict::Transmit);
+    assert_eq!(reply(&mut rig, SYN | ACK, own), Verdict::Transmit);
+    rig.sent();
+    for flags in [SYN | ACK, ACK] {
+        assert_eq!(reply(&mut rig, flags, other), Verdict::Host);
+    }
+    assert_eq!((rig.sent().len(), rig.forwarder.connections()), (0, 0));
+}
+
 #[test]
 fn a_new_table_updates_the_reverse_keys() {
     let mut rig = rig();
