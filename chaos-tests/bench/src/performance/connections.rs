@@ -23,8 +23,6 @@ pub(super) const MACHINE_CPU: &str =
     "At 1,000 a second: CPU time of the machine for a connection, µs";
 pub(super) const RECORDS: &str = "At 1,000 a second: sync records for 100 connections";
 pub(super) const RECORDED_RATE: &str = "New connections a second, % of HAProxy's";
-pub(super) const SERVICES_RATE: &str =
-    "New connections a second to 100 services, % of those to one";
 pub(super) const SYN_CPU: &str = "CPU time of the machine for a SYN, µs";
 pub(super) const HOST_RATE: &str = "New connections a second through HAProxy";
 
@@ -132,34 +130,6 @@ pub(super) fn measure_firewall(samples: &mut Samples) {
     ];
     add_rates(samples, RATE, routes);
     for rig in [open, walled] {
-        rig.assert_no_failover();
-    }
-}
-
-/// Spreads the same clients over 100 services, each at a VIP of its own.
-pub(super) fn measure_services(samples: &mut Samples) {
-    const FIRST: u8 = 150;
-    const COUNT: u8 = 100;
-    for (method, pool) in [(DIRECT, "pool2"), (NAT, "pool3")] {
-        let host = |last| {
-            let pools = format!("AddAtmPool ATMs\nAddServerPool {pool}");
-            format!("VirtualHost 10.1.0.{last}\n{pools}\nEndVirtualHost\n")
-        };
-        let rig = Rig::start(Setup {
-            conf: &(FIRST..FIRST + COUNT).map(host).collect::<String>(),
-            ..Setup::DEFAULT
-        });
-        fill_table(&rig);
-        let many = Route {
-            address: Ipv4Addr::new(10, 1, 0, FIRST),
-            addresses: COUNT.into(),
-            ..method
-        };
-        // The default scheduler needs some seconds to find that each of them is busy.
-        run_during(&rig, many, CLIENTS, Duration::ZERO, |_| sleep(40 * WARM_UP));
-        let [one, many] = compare([(&rig, method), (&rig, many)], 6);
-        let percent = 100.0 * many.per_second / one.per_second;
-        samples.add(SERVICES_RATE, method.name, percent);
         rig.assert_no_failover();
     }
 }

@@ -13,6 +13,7 @@ mod page;
 mod queries;
 mod scale;
 mod scaling;
+mod services;
 mod size;
 pub(crate) mod sockets;
 
@@ -40,6 +41,9 @@ const IS_DEBUG: bool = cfg!(debug_assertions);
 const DATA_FILE: &str = "performance.csv";
 
 const UPLOAD: &str = "Upload, Gbit/s";
+/// The speed of one connection depends on the CPUs and the memory that it happens to get, so the
+/// routes take turns with several.
+const BULK_TURNS: u32 = 5;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -123,7 +127,7 @@ impl Part {
             Self::Recorded => connections::measure_recorded(samples),
             Self::Firewall => connections::measure_firewall(samples),
             Self::Queries => queries::measure(samples),
-            Self::Services => connections::measure_services(samples),
+            Self::Services => services::measure(samples),
             Self::UdpFlows => connections::measure_udp_flows(samples),
             Self::Thread => load::measure_thread(samples),
             Self::Idle => idle::measure_pair(samples),
@@ -233,11 +237,18 @@ fn measure_bulk(samples: &mut Samples) {
     for offload in ["auto", "off"] {
         let rig = Rig::with_offload(offload, Setup::DEFAULT);
         let mut add = |figure: &str, routes: &[Route], measure: fn(&Rig, Route) -> f64| {
-            for (name, route) in rows(offload, routes) {
-                samples.add(figure, &name, measure(&rig, route));
+            let rows = rows(offload, routes);
+            let mut sums = vec![0.0; rows.len()];
+            for _ in 0..BULK_TURNS {
+                for (sum, (_, route)) in sums.iter_mut().zip(&rows) {
+                    *sum += measure(&rig, *route);
+                }
+            }
+            for ((name, _), sum) in rows.iter().zip(sums) {
+                samples.add(figure, name, sum / f64::from(BULK_TURNS));
             }
         };
-        let routes = [BRIDGE, NFTABLES, HAPROXY, TUNNEL, DIRECT, NAT];
+        let routes = [BRIDGE, ROUTING, NFTABLES, HAPROXY, TUNNEL, DIRECT, NAT];
         add(UPLOAD, &routes, sockets::upload);
         add("Download, Gbit/s", &routes, sockets::download);
         add(

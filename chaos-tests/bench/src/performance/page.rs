@@ -10,11 +10,12 @@ use clap::ValueEnum;
 
 use super::connections::{
     ADDED_CPU, ATMS_CPU, BY_WRR, CONNECT, HOST_RATE, MACHINE_CPU, ON_ACTIVE, ON_BACKUP,
-    ON_OWN_HOST, RATE, RECORDED_RATE, RECORDS, REUSED_RATE, SERVICES_RATE, SYN_CPU,
+    ON_OWN_HOST, RATE, RECORDED_RATE, RECORDS, REUSED_RATE, SYN_CPU,
 };
 use super::idle::{PAIR_CPU, PAIR_MEMORY};
 use super::ipvs::SYN_RATE;
 use super::queries::QUERY_RATE;
+use super::services::SERVICES_RATE;
 use super::size::{LIST_MEMORY, MEMORY, MOVE_TIME, SCRAPE_TIME};
 use super::{IS_DEBUG, Part, UPLOAD};
 use crate::report::{SUMMARY_COLUMNS, Samples, Summary, machine, tables};

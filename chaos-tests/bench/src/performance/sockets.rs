@@ -17,7 +17,7 @@ const ECHO: u16 = 5003;
 pub(crate) const GREET: u16 = 5004;
 
 /// The duration of one measurement.
-const TIME: Duration = Duration::from_secs(1);
+const TIME: Duration = Duration::from_millis(300);
 const BLOCK_BYTES: usize = 128 * 1024;
 
 /// Serves the four ports on every server until it is dropped.
