@@ -199,13 +199,14 @@ GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::resta
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well \
   the_fast_path_carries_most_packets connections_are_judged flushes_on_tunnel_servers \
   server_role::flushed:: server_role::restarts:: the_tunnel_reaches_only \
-  the_daemon_lets_the_kernel_open
+  the_daemon_lets_the_kernel_open a_client_uses_one_port
+test_program = cargo test $(CRATES) --tests --no-run --message-format json | \
+  jq -ers '.[] | select(.target.name == "$(1)" and .profile.test).executable'
 test-guest: build ## the tests that depend on the kernel, under Debian's own in qemu
 	@$(INSTALL) lab mail guest nfs-kernel-server
-	e2e=$$(cargo test $(CRATES) --test e2e --no-run --message-format json | \
-	  jq -ers '.[] | select(.target.name == "e2e").executable') && \
+	bpf=$$($(call test_program,dataplane_bpf)) && e2e=$$($(call test_program,e2e)) && \
 	  $$e2e --list $(GUEST_TESTS) | grep ': test$$' && \
-	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; cd chaos-tests; \
+	  chaos-tests/guest/run "$$bpf; modprobe -a nfsd nfsv4; cd chaos-tests; \
 	    $$e2e --test-threads 1 --include-ignored --skip ::child_ $(GUEST_TESTS)"
 
 test-kubernetes: check-kubernetes $(if $(ATM_PROGRAMS),,build) ## atm-kubernetes with a real Kubernetes; takes ONLY

@@ -8,13 +8,19 @@
 // The bits of a `struct clients`, apart from its `prefix_len`.
 #define CLIENTS_BITS (8 * (sizeof(struct clients) - 4))
 
+#define SEALED_WORDS_MAX 7
+
 // A hash map reuses a deleted entry's memory at once, even while a program is reading it. A value
 // therefore has a seal: a hash of its key and its other words.
 INLINE __u64 seal_words(__u64 seal, const void *words, int count)
 {
+	// clang unrolls only a loop whose bound it knows before inlining. Without CAP_PERFMON, the
+	// verifier of Linux 6.1 refuses the offsets of one that remains.
 #pragma unroll
-	for (int at = 0; at < count; at++)
-		seal = ((seal << 23 | seal >> 41) ^ ((const __u64 *)words)[at]) * 0x2545f491;
+	for (int at = 0; at < SEALED_WORDS_MAX; at++) {
+		if (at < count)
+			seal = ((seal << 23 | seal >> 41) ^ ((const __u64 *)words)[at]) * 0x2545f491;
+	}
 	return seal;
 }
 
