@@ -6,7 +6,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::{io, thread};
 
-use dataplane_bpf::{FastPath, Kernel, uses_tc_filters};
+use dataplane_bpf::{FastPath, Kernel, is_linux_before, uses_tc_filters};
 use dataplane_core::{Forwarder, IfaceId};
 use model::planted::{self, Bug};
 use parking_lot::Mutex;
@@ -159,6 +159,7 @@ impl KernelOffload {
             kernel.set_interface(iface, index);
         }
         let attached = kernel.attach_fast_path(iface, interface, socket);
+        let attached = attached.map_err(blame_old_kernel);
         if let Err(error) = &attached {
             self.note(&format!("forwards in user space on {interface}"), error);
             screen();
@@ -206,6 +207,15 @@ impl KernelOffload {
     }
 }
 
+/// Replaces the verifier's words if the kernel is too old. The fast path is tried all the same,
+/// because distributions add later features to their kernels.
+fn blame_old_kernel(error: io::Error) -> io::Error {
+    match is_linux_before(6, 1) {
+        true => io::Error::other("the fast path needs Linux 6.1"),
+        false => error,
+    }
+}
+
 #[cfg(test)]
 #[expect(unsafe_code, reason = "a thread enters a namespace of its own")]
 pub(crate) mod tests {
@@ -249,6 +259,19 @@ pub(crate) mod tests {
                 check_restoring();
             }
         });
+    }
+
+    #[test]
+    fn an_old_kernel_is_named_as_the_reason_for_forwarding_in_user_space() {
+        let reason = || blame_old_kernel(io::Error::other("BPF_STX uses reserved fields"));
+        let check = move || {
+            let is_blamed = || reason().to_string() == "the fast path needs Linux 6.1";
+            assert_eq!(is_blamed(), is_linux_before(6, 1));
+            if use_tc_filters() && is_linux_before(6, 1) {
+                assert!(is_blamed());
+            }
+        };
+        thread::spawn(check).join().unwrap();
     }
 
     /// Makes the calling thread behave as on a kernel without tcx. Otherwise, reports a skip.
