@@ -25,8 +25,8 @@ pub(crate) struct Route {
     /// The host that receives the client's frames, or `None` for the active ATM.
     pub(crate) next_hop: Option<&'static str>,
     pub(crate) server: &'static str,
-    /// The number of consecutive addresses, from `address` on, over which clients are spread.
-    pub(crate) addresses: u32,
+    /// Gives each client in turn an address, in place of `address`.
+    pub(crate) spread: Option<fn(u32) -> Ipv4Addr>,
     pub(crate) traffic: Traffic,
 }
 
@@ -62,7 +62,7 @@ const fn route(
     Route {
         name,
         address,
-        addresses: 1,
+        spread: None,
         traffic: Traffic::Connections,
         next_hop,
         server,

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read};
 use std::iter;
-use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::net::{SocketAddrV4, TcpStream};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::thread::{self, sleep};
@@ -106,7 +106,7 @@ pub(crate) fn run_during<T: Send>(
     let visit_when_due = || {
         let number = started.fetch_add(1, Relaxed);
         sleep((interval * number).saturating_sub(begun.elapsed()));
-        let address = Ipv4Addr::from_bits(route.address.to_bits() + number % route.addresses);
+        let address = route.spread.map_or(route.address, |it| it(number));
         let time = visit(Route { address, ..route });
         let time = time.unwrap_or_else(|error| panic!("{}: {error}", route.name));
         visits.0.lock().unwrap().push(time.as_secs_f64() * 1e6);

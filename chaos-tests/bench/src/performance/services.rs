@@ -12,16 +12,15 @@ use crate::rig::{DIRECT, NAT, Rig, Route, Setup, run_script};
 pub(super) const SERVICES_RATE: &str =
     "New connections a second to 100 services, % of those to one";
 
-/// The last bytes of the VIPs, and of the addresses of the further `nat` servers.
-const NUMBERS: Range<u8> = 150..250;
+const SERVICES: Range<u32> = 0..100;
 
 pub(super) fn measure(samples: &mut Samples) {
-    let hosts = |pool: fn(u8) -> u8| {
+    let hosts = |pool: fn(u32) -> u32| {
         let host = |it| {
             let pools = format!("AddAtmPool ATMs\nAddServerPool pool{}", pool(it));
             format!("VirtualHost 10.1.0.{it}\n{pools}\nEndVirtualHost\n")
         };
-        NUMBERS.map(host).collect::<String>()
+        SERVICES.map(last_byte).map(host).collect::<String>()
     };
     for (route, conf) in [
         (DIRECT, hosts(|_| 2)),
@@ -42,7 +41,10 @@ pub(super) fn measure(samples: &mut Samples) {
 /// Adds `hosts`, and a pool with one server for each. Those servers are further addresses of one
 /// host, whereas a lab that starts with them would have a host for each.
 fn add_nat_servers(rig: &Rig, hosts: &str) {
-    let each = |text: &str| String::from_iter(NUMBERS.map(|it| text.replace('#', &it.to_string())));
+    let each = |text: &str| {
+        let numbers = SERVICES.map(|it| last_byte(it).to_string());
+        String::from_iter(numbers.map(|it| text.replace('#', &it)))
+    };
     let addresses = each("ip address add 192.168.7.#/24 dev eth0\n");
     run_script(rig.lab(), NAT.server, &addresses);
     let servers = each("Server nat# 192.168.7.# nat\n") + "EndServers";
@@ -53,7 +55,7 @@ fn add_nat_servers(rig: &Rig, hosts: &str) {
     let change = |text: &str| text.replace("EndServers", &servers) + &pools + hosts;
     let applied = rig.cluster.edit(&rig.active(), change).unwrap();
     assert_eq!(applied.code, Some(0), "{applied:?}");
-    for address in NUMBERS.map(vip) {
+    for address in SERVICES.map(vip) {
         rig.wait_for(Route { address, ..NAT }).unwrap();
     }
 }
@@ -61,8 +63,7 @@ fn add_nat_servers(rig: &Rig, hosts: &str) {
 fn add_ratio(rig: &Rig, one: Route, samples: &mut Samples) {
     fill_table(rig);
     let many = Route {
-        address: vip(NUMBERS.start),
-        addresses: (NUMBERS.end - NUMBERS.start).into(),
+        spread: Some(vip),
         ..one
     };
     // The default scheduler needs some seconds to find that each of them is busy.
@@ -73,6 +74,12 @@ fn add_ratio(rig: &Rig, one: Route, samples: &mut Samples) {
     rig.assert_no_failover();
 }
 
-const fn vip(last: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 1, 0, last)
+fn vip(number: u32) -> Ipv4Addr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(10, 1, 0, 0).to_bits() + last_byte(number % SERVICES.end))
+}
+
+/// Returns the last byte of a service's VIP, and of its own `nat` server. The lab's hosts and the
+/// other routes have the addresses below 40, from 90 to 119, and from 170 on.
+const fn last_byte(service: u32) -> u32 {
+    service + if service < 50 { 40 } else { 70 }
 }
