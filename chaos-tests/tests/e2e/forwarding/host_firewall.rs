@@ -163,6 +163,7 @@ fn the_fast_path_opens_only_admitted_connections() {
         .replace(" tunnel", " direct")
         .replace("10.1.0.12 ", "10.1.0.2 ");
     let spec = spec.scheduler(conf::Scheduler::Maglev);
+    let spec = spec.lab(|lab| lab.settings("offload = 'auto'\n"));
     if dataplane_bpf::testing::lacks_fast_path() {
         return;
     }
