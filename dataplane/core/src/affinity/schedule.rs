@@ -103,7 +103,11 @@ pub(super) fn challenge(
     }
     let (flow, binding) = connections[id].owner();
     let service = cx.routing.table.service_of(flow.service()).ok()?;
-    let would_move = !service.takes(binding.server) || now < service.reschedules_until;
+    // A new connection would be hashed to the same server, so the kernel forwards such a SYN too.
+    let stays = connections[id].is_unrecorded()
+        && service.hashing.opens_by_hash(now)
+        && service.hashing.stable(flow) == Some(binding.server);
+    let would_move = !service.takes(binding.server) || (now < service.reschedules_until && !stays);
     if !would_move || !service.serves(binding.server) {
         return None;
     }

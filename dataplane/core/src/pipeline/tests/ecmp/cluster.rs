@@ -258,6 +258,12 @@ fn no_packet_reaches_another_server() {
     run(0..8);
 }
 
+/// Soon after a change of the servers, a new SYN meets an open connection that the kernel has.
+#[test]
+fn a_syn_that_would_be_hashed_to_the_same_server_is_not_challenged() {
+    run(21..22);
+}
+
 /// An address owner replaces a record, and then loads a snapshot from before that change.
 #[test]
 fn a_snapshot_does_not_revive_a_record_that_is_being_replaced() {
