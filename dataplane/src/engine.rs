@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use dataplane_bpf::{FloatingTraffic, Kernel};
 use dataplane_core::{
-    AwaitingFirewall, Conflict, Counters, DatagramKey, Event, ForeignCluster, Forwarder,
+    AwaitingFirewall, Conflict, Counters, DatagramKey, EchoVoter, Event, ForeignCluster, Forwarder,
     ForwardingTable, Frame, Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms,
     Outlier, Rank, Replacement, ServerSockets,
 };
@@ -28,6 +28,7 @@ use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::beacon::Request;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
+use model::notes::{Batch, Note, Stamp};
 use model::planted::{self, Bug};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use stalls::{Drops, Stalls};
@@ -63,6 +64,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 /// waking the engine.
 const EXPIRED_LEASE_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The interval at which notes are offered to a full queue.
+const NOTES_RETRY: Duration = Duration::from_millis(1);
+
 /// A function that inspects the forwarder between two batches.
 pub(crate) type ReadFn = Box<dyn FnOnce(&Forwarder, Instant) + Send>;
 
@@ -81,6 +85,10 @@ pub(crate) enum EngineRequest {
     ExpectSnapshot,
     Replace(Replacement),
     Refuse(ConnectionKey),
+    ConfirmNotes(u64, bool),
+    Checkpoint(u64, Option<Vec<EchoVoter>>),
+    InheritNotes(u64, (Vec<Note>, Stamp)),
+    RecordNotes,
     SendUnmatched(Vec<(DatagramKey, (VirtualServiceId, ServerId))>),
     Barrier(oneshot::Sender<()>),
     TakeHandover(oneshot::Sender<Option<Control>>),
@@ -101,6 +109,7 @@ impl EngineRequest {
             | Self::ExpectSnapshot
             | Self::Replace(_)
             | Self::Relinquish(_)
+            | Self::RecordNotes
             | Self::Trace(..) => true,
             Self::Link(..)
             | Self::OtherAtms(..)
@@ -111,6 +120,9 @@ impl EngineRequest {
             | Self::AskTieBreaker(..)
             | Self::Commit(_)
             | Self::Refuse(_)
+            | Self::ConfirmNotes(..)
+            | Self::Checkpoint(..)
+            | Self::InheritNotes(..)
             | Self::SendUnmatched(_)
             | Self::Barrier(_)
             | Self::TakeHandover(_)
@@ -130,10 +142,11 @@ pub struct EngineSnapshot {
     pub ifaces: Vec<IfaceCounters>,
     /// The size of the connection table, including pending connections.
     pub connections: usize,
-    /// The number of connections waiting for their sync record to be committed.
+    /// The number of connections waiting for a majority to have their note or record.
     pub pending: usize,
-    /// The number of unrecorded connections, by service.
+    /// The numbers of hashed and of noted connections without a record, by service.
     pub unrecorded: BTreeMap<VirtualServiceId, u32>,
+    pub noted: BTreeMap<VirtualServiceId, u32>,
     /// The services whose `auto` scheduler currently works like `maglev`.
     pub hashing: BTreeSet<VirtualServiceId>,
     /// The connection counts of each virtual service and server.
@@ -186,6 +199,7 @@ pub(crate) struct Engine {
     pub(crate) tx_queue: TxQueue,
     pub(crate) offload: Arc<KernelOffload>,
     pub(crate) control: mpsc::Receiver<EngineRequest>,
+    pub(crate) notes: mpsc::Sender<Batch>,
     /// A snapshot of the connection table that is still being installed. Further requests wait
     /// until the installation is complete.
     pub(crate) replacement: Option<Replacement>,
@@ -385,6 +399,11 @@ impl Engine {
         if self.forwarder.poll_timeout().is_some_and(|due| due <= now) {
             self.forwarder.handle_timeout(now, &mut self.tx_queue);
         }
+        if self.forwarder.has_notes()
+            && let Ok(room) = self.notes.try_reserve()
+        {
+            room.send(self.forwarder.take_notes());
+        }
         self.tx_queue.flush();
         if std::mem::take(&mut self.tx_queue.announcement_withheld) {
             self.forwarder.announce_again(now);
@@ -489,7 +508,9 @@ impl Engine {
         let opening = self.next_opening().map(|(due, _)| due);
         let probed = self.ports.iter().filter(|port| port.has_neighbours());
         let probe = probed.map(|port| port.probed + PROBE_INTERVAL).min();
+        let now = self.clock.now();
         let due = [
+            self.forwarder.has_notes().then_some(now + NOTES_RETRY),
             self.forwarder.poll_timeout(),
             opening,
             probe,
@@ -498,7 +519,6 @@ impl Engine {
             self.forwarder.next_update(),
         ];
         let due = due.into_iter().flatten().min();
-        let now = self.clock.now();
         due.map_or(WAIT_MAX, |due| due.saturating_since(now).min(WAIT_MAX))
     }
 
@@ -620,6 +640,17 @@ impl Engine {
                     self.replacement = Some(with);
                 }
                 EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
+                EngineRequest::ConfirmNotes(serial, is_alone) => {
+                    self.forwarder
+                        .confirm_notes(serial, is_alone, now, &mut self.tx_queue);
+                }
+                EngineRequest::Checkpoint(version, echoing) => {
+                    self.forwarder.request_checkpoint(version, echoing);
+                }
+                EngineRequest::InheritNotes(ticket, collected) => {
+                    self.forwarder.inherit_notes(ticket, collected);
+                }
+                EngineRequest::RecordNotes => self.forwarder.record_notes(),
                 EngineRequest::SendUnmatched(found) => {
                     for (key, to) in found {
                         self.forwarder
@@ -709,6 +740,7 @@ impl Engine {
                 connections: self.forwarder.connections(),
                 pending: self.forwarder.pending(),
                 unrecorded: self.forwarder.unrecorded_by_service(),
+                noted: self.forwarder.noted_by_service(),
                 hashing: self.forwarder.hashing(self.clock.now()),
                 loads: self.forwarder.loads(),
                 conflicts: self.forwarder.conflicts().to_vec(),

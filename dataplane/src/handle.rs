@@ -9,8 +9,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use dataplane_core::{
-    AwaitingFirewall, DatagramKey, FiveTuple, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId,
-    Interface, Limits, LinkReplies, OtherAtms, Progress, Rank, Replacement, ServerSockets,
+    AwaitingFirewall, DatagramKey, EchoVoter, FiveTuple, Forwarder, ForwardingTable, HashSeed, Hop,
+    IfaceId, Interface, Limits, LinkReplies, OtherAtms, Progress, Rank, Replacement, ServerSockets,
 };
 use model::Instant;
 use model::command::Control;
@@ -18,6 +18,7 @@ use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::beacon::Request;
 use model::ids::{ServerId, VirtualServiceId};
+use model::notes::{Item, Note, Stamp};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
@@ -27,7 +28,7 @@ use crate::engine::{
     Engine, EngineExit, EngineRequest, EngineSnapshot, OpenPort, Opener, PendingResponses, Reports,
     RxBatch,
 };
-use crate::events::{self, SyncEvents};
+use crate::events::SyncEvents;
 use crate::lease_cell::LeaseCell;
 use crate::local::hairpin_tun::HairpinTun;
 use crate::network::LinkState;
@@ -44,6 +45,8 @@ const CONTROL_MAX: usize = 256;
 /// The capacity of the event queue, enough for 100 ms at 160,000 new connections per second. While
 /// the queue is full, the core drops and counts new connections, and TCP clients retransmit.
 const EVENTS_MAX: usize = 16_384;
+/// The capacity of the queue of notes. While it is full, the engine makes its next batch larger.
+const NOTE_BATCHES_MAX: usize = 64;
 
 /// The settings of an engine.
 #[derive(Clone, Debug)]
@@ -308,7 +311,8 @@ fn assemble(
     }
     let stats = Arc::new(Stats::default());
     let (control, control_receiver) = mpsc::channel(CONTROL_MAX);
-    let (events, event_receiver) = events::queue(EVENTS_MAX);
+    let (events, event_receiver) = mpsc::channel(EVENTS_MAX);
+    let (notes, note_receiver) = mpsc::channel(NOTE_BATCHES_MAX);
     let interfaces: Vec<_> = ifaces.iter().map(|(found, _)| found.clone()).collect();
     let mut all = interfaces.iter().cloned();
     let first = all.next().ok_or(StartError::NoInterface)?;
@@ -349,6 +353,7 @@ fn assemble(
         tx_queue,
         offload: Arc::clone(&offload),
         control: control_receiver,
+        notes,
         replacement: None,
         waker: Arc::clone(&waker),
         stats: Arc::clone(&stats),
@@ -375,7 +380,8 @@ fn assemble(
         control,
         shared: Arc::new(shared),
     };
-    Ok((handle, event_receiver, engine, exit_sender))
+    let (records, notes) = (event_receiver, note_receiver);
+    Ok((handle, SyncEvents { records, notes }, engine, exit_sender))
 }
 
 impl Handle {
@@ -516,7 +522,59 @@ impl Handle {
         self.send(EngineRequest::Replace(with)).await
     }
 
-    /// Reports that a connection's sync record was rejected, which drops its held frame.
+    /// See [`Forwarder::confirm_notes`].
+    pub async fn confirm_notes(&self, serial: u64, is_alone: bool) -> Result<(), Gone> {
+        self.send(EngineRequest::ConfirmNotes(serial, is_alone))
+            .await
+    }
+
+    /// See [`Forwarder::request_checkpoint`].
+    pub async fn request_checkpoint(
+        &self,
+        version: u64,
+        echoing: Option<Vec<EchoVoter>>,
+    ) -> Result<(), Gone> {
+        self.send(EngineRequest::Checkpoint(version, echoing)).await
+    }
+
+    /// Returns the key with which this host's kernel keeps and echoes notes, if it does.
+    pub fn echo_key(&self) -> Option<[u64; 2]> {
+        Some(self.shared.offload.maps()?.echo_key())
+    }
+
+    /// See [`dataplane_core::kept_notes`].
+    pub fn kept_notes(&self) -> Vec<Item> {
+        let maps = self.shared.offload.maps();
+        maps.map_or_else(Vec::new, dataplane_core::kept_notes)
+    }
+
+    /// See [`Forwarder::inherit_notes`].
+    pub async fn inherit_notes(
+        &self,
+        ticket: u64,
+        collected: (Vec<Note>, Stamp),
+    ) -> Result<(), Gone> {
+        self.send(EngineRequest::InheritNotes(ticket, collected))
+            .await
+    }
+
+    /// See [`Forwarder::record_notes`].
+    pub async fn record_notes(&self) -> Result<(), Gone> {
+        self.send(EngineRequest::RecordNotes).await
+    }
+
+    /// Waits until the engine no longer [relies on notes](Forwarder::relies_on_notes). Returns
+    /// false if it still does after `limit`.
+    pub async fn await_records(&self, limit: Duration) -> bool {
+        let recorded = async {
+            while self.read(move |it, _| it.relies_on_notes()).await == Ok(true) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(limit, recorded).await.is_ok()
+    }
+
+    /// See [`Forwarder::refuse`].
     pub async fn refuse(&self, key: ConnectionKey) -> Result<(), Gone> {
         self.send(EngineRequest::Refuse(key)).await
     }

@@ -37,7 +37,7 @@ pub use clock::{Clock, SystemClock, boottime};
 pub use dataplane_bpf::{Handshake, TunnelDrops, TunnelRules};
 pub use dataplane_core::{IfaceId, MacAddr};
 pub use engine::{EngineExit, EngineSnapshot, IfaceCounters};
-pub use events::{EventSender, SyncEvent, SyncEvents, queue as event_queue};
+pub use events::{SyncEvent, SyncEvents};
 pub use firewall::{FirewallSpec, GUARD_TABLE, NatServer};
 pub use floating::{FloatingAddress, FloatingKeeper, FloatingReport, FloatingSpec};
 pub use guard::{Guard, GuardError, Rehearsal, SCREEN_TABLE, ScreenRules, ServicePort};

@@ -11,15 +11,15 @@ use dataplane_bpf::{Kernel, TX_MARK};
 use dataplane_core::{DatagramKey, FiveTuple, IfaceId, Lease, MacAddr, Sink, TsoParams};
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
-use model::connections::phase::Update;
-use model::connections::{Binding, ConnectionChange, ConnectionKey};
+use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use rustix::io::Errno;
+use tokio::sync::mpsc;
 use tracing::warn;
 
 use crate::clock::Clock;
-use crate::events::{EventSender, SyncEvent};
+use crate::events::SyncEvent;
 use crate::lease_cell::LeaseCell;
 use crate::local::local_delivery::LocalDelivery;
 use crate::port::{Outbox, Push, Sender};
@@ -46,7 +46,7 @@ pub(crate) struct TxQueue {
     staged: Staged,
     /// Set when an announcement was discarded, so that the engine repeats it.
     pub(crate) announcement_withheld: bool,
-    events: EventSender,
+    events: mpsc::Sender<SyncEvent>,
     stats: Arc<Stats>,
     clock: Arc<dyn Clock>,
 }
@@ -81,7 +81,7 @@ impl TxQueue {
     /// Creates a queue without interfaces.
     pub(crate) fn new(
         lease: Arc<LeaseCell>,
-        events: EventSender,
+        events: mpsc::Sender<SyncEvent>,
         stats: Arc<Stats>,
         clock: Arc<dyn Clock>,
     ) -> Self {
@@ -383,20 +383,9 @@ impl Sink for TxQueue {
         maps.last_use(&key.into()).map(Instant::from_nanos)
     }
 
-    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        self.send_record(ConnectionChange::Open(key, binding))
-    }
-
-    fn close(&mut self, key: ConnectionKey) -> bool {
-        self.send_record(ConnectionChange::Close(key))
-    }
-
-    fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
-        self.send_record(ConnectionChange::Update(key, update))
-    }
-
-    fn change_client(&mut self, change: ConnectionChange) -> bool {
-        self.send_record(change)
+    fn write(&mut self, change: ConnectionChange) -> bool {
+        self.authorised
+            .is_some_and(|epoch| self.send_event(SyncEvent::Record(epoch, change)))
     }
 
     fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
@@ -430,11 +419,6 @@ impl Sink for TxQueue {
 }
 
 impl TxQueue {
-    fn send_record(&mut self, change: ConnectionChange) -> bool {
-        self.authorised
-            .is_some_and(|epoch| self.send_event(SyncEvent::Record(epoch, change)))
-    }
-
     /// Queues a frame until the end of the batch. If the frame is too long, counts it as dropped
     /// and returns `false`.
     fn stage(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> bool {
@@ -459,7 +443,7 @@ impl TxQueue {
     }
 
     fn send_event(&mut self, event: SyncEvent) -> bool {
-        let queued = self.events.send(event);
+        let queued = self.events.try_send(event).is_ok();
         self.stats.add(Count::EventsFull, usize::from(!queued));
         queued
     }
@@ -522,7 +506,6 @@ impl Staged {
 mod tests {
     use super::*;
     use crate::clock::{SystemClock, boottime};
-    use crate::events::{SyncEvents, queue};
 
     /// Builds an ARP frame from 10.0.0.1 to 10.0.0.`target`.
     fn arp(operation: u8, target: u8) -> Vec<u8> {
@@ -534,9 +517,14 @@ mod tests {
         frame
     }
 
-    fn tx_queue() -> (TxQueue, Arc<LeaseCell>, Arc<Stats>, SyncEvents) {
+    fn tx_queue() -> (
+        TxQueue,
+        Arc<LeaseCell>,
+        Arc<Stats>,
+        mpsc::Receiver<SyncEvent>,
+    ) {
         let (lease, stats) = (Arc::new(LeaseCell::new()), Arc::new(Stats::default()));
-        let (events, receiver) = queue(1);
+        let (events, receiver) = mpsc::channel(1);
         let clock = Arc::new(SystemClock);
         let mut tx_queue = TxQueue::new(Arc::clone(&lease), events, Arc::clone(&stats), clock);
         tx_queue.ports.push(TxPort::closed(1518));
@@ -761,8 +749,8 @@ mod tests {
             service: VirtualServiceId(1),
             vip_port: 25,
         };
-        assert!(tx_queue.open(key, ServerId(1).into()));
-        assert!(!tx_queue.close(key));
+        assert!(tx_queue.write(ConnectionChange::Open(key, ServerId(1).into())));
+        assert!(!tx_queue.write(ConnectionChange::Close(key)));
         assert_eq!(stats.count(Count::EventsFull), 1);
     }
 }

@@ -38,6 +38,9 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::ClaimBeforeApply | Bug::ConnectionNotReplicated | Bug::SnapshotMissingAnEntry => {
             Passing(RAFT, "busy=yes,faults=crash+partition+slow-disk")
         }
+        Bug::NoteNotAwaited => Passing(RAFT, "busy=yes,faults=partition"),
+        Bug::EarlyCollection => Passing(RAFT, "busy=yes,faults=transfer+election"),
+        Bug::NotedServerDropped => Passing(HASHING, "scheduler=wrr,busy=no,onset=early"),
         Bug::NoLeaseWait => Passing(RAFT, "faults=transfer+election"),
         Bug::LateStamp => Passing(RAFT, "witness=no,busy=no,faults=election"),
         Bug::LogNotSynced => Passing(RAFT, "busy=yes,faults=power-cut"),
@@ -123,11 +126,11 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::PartialListBelieved
         | Bug::FloodFillsLog
         | Bug::UnreportedForgotten
-        | Bug::RemovedClientUsed
-        | Bug::UnsyncedClientRemoved
-        | Bug::UsedClientRemoved
         | Bug::LateRecordBinds
-        | Bug::HashedBeforeBinding
+        | Bug::RestartedVoterCounts
+        | Bug::FormerVotersCount
+        | Bug::HashedDespiteNote
+        | Bug::MarkIgnored
         | Bug::PhaseNotInherited
         | Bug::OldRecordsCounted
         | Bug::UpdatesNotHandedOver

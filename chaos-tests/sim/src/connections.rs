@@ -69,6 +69,8 @@ pub(crate) struct Acknowledged {
     pub(crate) forwarded_ms: u64,
     /// Whether an earlier connection had the same port.
     pub(crate) reuses_port: bool,
+    /// Whether an earlier SYN has reached no server.
+    pub(crate) has_retried: bool,
 }
 
 #[derive(Default)]
@@ -79,6 +81,8 @@ pub(crate) struct Connections {
     new: Vec<Endpoint>,
     /// The forwarding errors that ATMs have made since [`Self::take_broken`].
     mistakes: Vec<(Endpoint, String)>,
+    /// The clients whose SYN has meanwhile arrived once more, and at which other server.
+    repeated: Vec<(Endpoint, u8)>,
 }
 
 impl Connections {
@@ -174,6 +178,9 @@ impl Connections {
                     connection.next_ms = now_ms;
                 }
             }
+            Some(known) if known != server && segment.flags == SYN => {
+                self.repeated.push((client, server));
+            }
             Some(known) if known != server => {
                 let flags = segment.flags;
                 let mistake = format!("a packet with the flags {flags:#x} went to serv{server}");
@@ -195,8 +202,14 @@ impl Connections {
     }
 
     /// Describes a connection that an ATM has broken since the last call, unless it has been
-    /// abandoned meanwhile.
-    pub(crate) fn take_broken(&mut self) -> Option<String> {
+    /// abandoned meanwhile. A copy of its SYN may get another server only if its own `has_left` the
+    /// rotation, because an ATM that has just taken over cannot tell it from a new connection.
+    pub(crate) fn take_broken(&mut self, has_left: impl Fn(u8) -> bool) -> Option<String> {
+        for (client, server) in std::mem::take(&mut self.repeated) {
+            self.abandon(|it, _| it.client == client && has_left(it.server));
+            let mistake = format!("a copy of its SYN went to serv{server}");
+            self.mistakes.push((client, mistake));
+        }
         let mistakes = std::mem::take(&mut self.mistakes);
         mistakes.into_iter().find_map(|(client, mistake)| {
             let server = self.all.get(&client)?.server?;
@@ -268,5 +281,6 @@ fn acknowledged(client: Endpoint, connection: &Connection) -> Option<Acknowledge
         opened_ms: connection.opened_ms,
         forwarded_ms: connection.forwarded_ms,
         reuses_port: connection.sequence > 0,
+        has_retried: connection.syns > 1,
     })
 }

@@ -134,6 +134,7 @@ fn set_servers(config: &mut Config, servers: usize) {
             server.offers.push(Offer {
                 service: "lines".to_owned(),
                 weight: 1,
+                max_connections: None,
             });
         }
     }

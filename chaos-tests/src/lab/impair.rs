@@ -151,12 +151,7 @@ impl Lab {
 
     /// Makes the bridges drop frames that match any nft expression in `matches`, until
     /// [`Self::unimpair`] is called for `name`.
-    pub(crate) fn drop_frames(
-        &self,
-        name: &str,
-        hook: &str,
-        matches: &[String],
-    ) -> Result<(), LabError> {
+    pub fn drop_frames(&self, name: &str, hook: &str, matches: &[String]) -> Result<(), LabError> {
         check_name(name)?;
         if self.switch()?.is_some() {
             return Err(LabError::NeedsBridge);

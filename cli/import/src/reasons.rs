@@ -26,12 +26,7 @@ const NOT_NEEDED: &str = "\
     vrrp_skip_check_adv_addr vrrp_version warmup";
 
 /// Keywords that switch nothing on with the value 0.
-const OFF_WITH_ZERO: [&str; 4] = [
-    "emailalertfreq",
-    "lthreshold",
-    "min_reply_length",
-    "uthreshold",
-];
+const OFF_WITH_ZERO: [&str; 3] = ["emailalertfreq", "lthreshold", "min_reply_length"];
 
 pub(crate) const TUNNEL: &str =
     "Changed: `tunnel` is always IPIP. Let the servers accept that, or run atmd on them.";
@@ -114,9 +109,8 @@ const REASONS: &[(&str, &str)] = &[
         "the length of the reply is not checked. Name a part of it in expect=.",
     ),
     (
-        "uthreshold lthreshold",
-        "ATM does not limit a server's connections. Limit them on the server, or spread them with \
-         scheduler=wlc.",
+        "lthreshold",
+        "a server gets new connections again as soon as it is below its max-connections=.",
     ),
     (
         "persistence_engine",

@@ -19,7 +19,12 @@ pub(crate) struct Scheduling {
 }
 
 /// Translates the scheduler of `service`, and the weights of its servers `reals`.
-pub(crate) fn translate(service: &Statement, reals: &[&Statement], is_sticky: bool) -> Scheduling {
+/// `takes_turns` is set unless the service is better off with hashing while it is busy.
+pub(crate) fn translate(
+    service: &Statement,
+    reals: &[&Statement],
+    takes_turns: bool,
+) -> Scheduling {
     let read = |real: &&Statement| inherit(&[real, service], "weight", number(0, 65535));
     let mut weights = Vec::from_iter(reals.iter().map(|real| read(real).unwrap_or(1)));
     review_quorum(service, &weights);
@@ -37,7 +42,7 @@ pub(crate) fn translate(service: &Statement, reals: &[&Statement], is_sticky: bo
                  order of AddServer with `ipvsadm -Ln --stats`.",
             );
         }
-        scheduler = choose_scheduler(service, line, is_sticky);
+        scheduler = choose_scheduler(service, line, takes_turns);
     }
     // ATM always passes over a server that is down, and the other schedulers have no flags.
     service.enter(
@@ -52,10 +57,9 @@ pub(crate) fn translate(service: &Statement, reals: &[&Statement], is_sticky: bo
     }
 }
 
-fn choose_scheduler(service: &Statement, line: &Statement, is_sticky: bool) -> &'static str {
+fn choose_scheduler(service: &Statement, line: &Statement, takes_turns: bool) -> &'static str {
     match line.take(1) {
-        // A sticky service records every connection, whatever its scheduler is.
-        "rr" | "wrr" if is_sticky => return "wrr",
+        "rr" | "wrr" if takes_turns => return "wrr",
         "rr" | "wrr" => {
             line.note(
                 "The default scheduler takes turns while the service is quiet, and hashes when it \

@@ -11,7 +11,7 @@ use crate::hosts::{HostReader, PortKey, VirtualHostKey};
 use crate::ports::{self, FTP_PORT, Listen, ServiceLine};
 use crate::scheduling::{self, IdleTimeouts};
 use crate::servers::{self, ServerKey, Servers};
-use crate::statement::Statement;
+use crate::statement::{Statement, number};
 use crate::timing::Timing;
 use crate::{Error, Origin};
 
@@ -166,7 +166,7 @@ impl Farm {
             listen = translate_ftp(service, &reals, &mut sticky);
         }
         let lines = Vec::from_iter(reals.iter().map(|real| real.line));
-        let scheduling = scheduling::translate(service, &lines, sticky.is_some());
+        let scheduling = scheduling::translate(service, &lines, !udp || sticky.is_some());
         let mut options = scheduling.options;
         let timeout = if udp {
             self.timeouts.udp
@@ -228,6 +228,9 @@ impl Farm {
             *has_pings |= server.ping;
             *lines += &format!("  AddServer {} {name}", server.name);
             lines.extend((offer.weight != 1).then(|| format!("/{}", offer.weight)));
+            let limit = offer.real.line.get("uthreshold", number(0, u32::MAX));
+            let limit = limit.filter(|it| (1..=conf::NUM_CONNECTIONS_MAX).contains(it));
+            lines.extend(limit.map(|it| format!(" max-connections={it}")));
             *lines += if offer.is_backup { " backup\n" } else { "\n" };
         }
         let mut names = Vec::new();

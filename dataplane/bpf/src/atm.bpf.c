@@ -5,7 +5,9 @@
 #include "maps.bpf.h"
 #include "parse.bpf.h"
 #include "bindings.bpf.h"
+#include "open.bpf.h"
 #include "forward.bpf.h"
+#include "echo.bpf.h"
 #include "guard.bpf.h"
 #include "bypass.bpf.h"
 #include "gate.bpf.h"
@@ -35,17 +37,35 @@ SEC("socket") int atm_filter(struct __sk_buff *skb)
 	if (!is_bound(skb, work, shared)) {
 		if (withhold(skb, work, shared))
 			return 0;
-		if (!open_connection(work, shared))
-			return leave(skb);
+		if (work->may_open)
+			tail_call(skb, &atm_tail, 0);
+		return leave(skb);
 	}
 	work->taken = skb->len;
 	return 0;
 }
 
-// Runs at the tc ingress hook, and sends the frame that the filter has claimed.
+// Continues `atm_filter` for a packet that may open a connection. Together they would be too large.
+SEC("socket") int atm_filter_first(struct __sk_buff *skb)
+{
+	struct work *work = only(&atm_work);
+	volatile struct shared *shared = only(&atm_shared);
+	if (!work || !shared || !open_connection(skb, work, shared))
+		return leave(skb);
+	work->taken = skb->len;
+	return 0;
+}
+
+INLINE int forward(struct __sk_buff *skb)
+{
+	const int sent = send_taken(skb);
+	return sent == TC_ACT_UNSPEC ? receive_note(skb) : sent;
+}
+
+// Runs at the tc ingress hook. Sends the frame that the filter has claimed, and exchanges notes.
 SEC("classifier") int atm_forward(struct __sk_buff *skb)
 {
-	return send_taken(skb);
+	return forward(skb);
 }
 
 // Runs the logic of both `atm_filter` and `atm_forward`, for tests. BPF_PROG_TEST_RUN cannot test
@@ -54,9 +74,9 @@ SEC("classifier") int atm_rehearse(struct __sk_buff *skb)
 {
 	struct work *work = only(&atm_work);
 	volatile struct shared *shared = only(&atm_shared);
-	if (work && shared && (is_bound(skb, work, shared) || open_connection(work, shared)))
+	if (work && shared && (is_bound(skb, work, shared) || open_connection(skb, work, shared)))
 		work->taken = skb->len;
-	return send_taken(skb);
+	return forward(skb);
 }
 
 // Returns whether `atm_filter` would let this frame bypass user space, for tests.
@@ -78,8 +98,9 @@ SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 	work->is_xdp = true;
 	if (!parse_frame(work, xdp, true, xdp_get_buff_len(xdp), 0))
 		return XDP_PASS;
-	// Only tc can show a first packet to the firewall.
-	if (!follow_binding(work, shared) && (shared->screens || !open_connection(work, shared)))
+	// Only tc can show a first packet to the firewall, or to the voters.
+	if (!follow_binding(work, shared) &&
+	    (shared->screens || !find_rule(work, shared) || !open_by_hash(work, shared)))
 		return XDP_PASS;
 	bool failed = false;
 	if (work->path.action == NAT)

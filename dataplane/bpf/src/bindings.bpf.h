@@ -1,7 +1,7 @@
 // Decides whether the kernel forwards a frame, and where to (ADR-0065).
 //
-// A binding gives a five-tuple its service and server, and their path says how to get there. A
-// first packet without a binding gets one by a rule. All else goes to user space unchanged.
+// A binding gives a five-tuple its service and server, and their path says how to get there. All
+// else goes to user space unchanged, except for the first packets that open.bpf.h takes.
 
 // The kind and the length of the MSS option, as a little-endian word.
 #define MSS_OPTION 0x0402
@@ -136,28 +136,8 @@ CALLED bool find_path(struct work *work, volatile struct shared *shared, enum ri
 	return work->is_xdp ? work->interface_out == work->interface_in : work->interface_out != 0;
 }
 
-// Prepares the binding of a new connection's replies.
-INLINE void reverse(struct work *work)
-{
-	struct key *key = &work->reply_key;
-	*key = work->key;
-	copy(key->addresses.destination, work->key.addresses.source, 16);
-	copy(key->addresses.source, work->key.addresses.destination, 16);
-	__u32 ports = work->key.ports;
-	asm volatile("" ::: "memory");
-	if (work->path.action == NAT) {
-		copy(key->addresses.source, work->to.addresses.destination, 16);
-		ports = work->to.ports;
-	}
-	key->ports = ports >> 16 | ports << 16;
-	work->reply = work->binding;
-	work->reply.is_reply = true;
-	work->reply.iface = work->path.egress.iface;
-	work->reply.seal = seal_binding(key, &work->reply);
-}
-
 // Returns false if the map is full, or if another connection has one of the keys.
-INLINE bool insert(struct work *work)
+CALLED bool insert(struct work *work)
 {
 	void *bindings = only(&atm_bindings);
 	if (!bindings)
@@ -185,20 +165,9 @@ INLINE bool overflow(struct work *work, volatile struct shared *shared)
 	return shared->version == work->version;
 }
 
-// Tells user space of the packet, and inserts its bindings if they are new. Returns false if the
-// packet must go there itself.
-CALLED bool report(struct work *work, volatile struct shared *shared)
+// Completes the report of the packet, and wakes user space if it has asked for that.
+CALLED void submit(struct report *slot, struct work *work, volatile struct shared *shared)
 {
-	struct report *slot = ringbuf_reserve(&atm_reports, sizeof(*slot), 0);
-	if (!slot)
-		return !work->is_bound && overflow(work, shared);
-	// Either user space sees the reserved report and waits for it, or this program sees the new
-	// version. So user space knows every binding.
-	memory_barrier(work);
-	if (shared->version != work->version || (!work->is_bound && !insert(work))) {
-		ringbuf_discard(slot, BPF_RB_NO_WAKEUP);
-		return false;
-	}
 	struct report *report = &work->report;
 	report->flow = work->binding.flow;
 	report->tcp = work->in.v4.transport.tcp;
@@ -218,6 +187,28 @@ CALLED bool report(struct work *work, volatile struct shared *shared)
 	} else {
 		ringbuf_submit(slot, BPF_RB_NO_WAKEUP);
 	}
+}
+
+// Inserts the packet's bindings if they are new. Call this after reserving its report: either user
+// space sees that and waits for it, or this program sees the new version. So user space knows
+// every binding.
+INLINE bool commit(struct work *work, volatile struct shared *shared)
+{
+	memory_barrier(work);
+	return shared->version == work->version && (work->is_bound || insert(work));
+}
+
+// Tells user space of the packet. Returns false if the packet must go there itself.
+CALLED bool report(struct work *work, volatile struct shared *shared)
+{
+	struct report *slot = ringbuf_reserve(&atm_reports, sizeof(*slot), 0);
+	if (!slot)
+		return !work->is_bound && overflow(work, shared);
+	if (!commit(work, shared)) {
+		ringbuf_discard(slot, BPF_RB_NO_WAKEUP);
+		return false;
+	}
+	submit(slot, work, shared);
 	return true;
 }
 
@@ -250,71 +241,18 @@ INLINE bool follow_binding(struct work *work, volatile struct shared *shared)
 		return true;
 	}
 	work->is_bound = true;
-	if (work->binding.mode != REPORT || !work->version)
+	if (work->binding.mode == PUNT || !work->version)
 		return false;
 	// The client may be using the ports of a closed connection again.
 	if (work->is_syn || (opens && !work->binding.is_reply)) {
 		work->may_open = !work->binding.is_reply;
 		return false;
 	}
+	// `wlc` must not wait until user space has read of the close.
+	const __u64 load = work->binding.last_use;
+	if (load && work->changes_state) {
+		found->last_use = 0;
+		__sync_fetch_and_add(&shared->loads[(load - 1) % LOADS], -1ull << 32);
+	}
 	return find_path(work, shared, TO_REPORT) && report(work, shared);
-}
-
-// Replaces the table in `work->rule` by the server that it has for the client.
-INLINE bool find_slot(struct work *work)
-{
-	__u64 hash = hash_address(&work->key);
-	if (work->rule.choice == BY_ADDRESS_AND_PORT)
-		hash = hash_word(hash, swap16(work->key.ports));
-	const __u64 slot = (hash >> 32) * SLOTS >> 32;
-	work->page_key.table = work->rule.target;
-	work->page_key.page = slot / PAGE_SLOTS;
-	const __u16 *servers = map_lookup_elem(&atm_slots, &work->page_key);
-	__u64 at = slot % PAGE_SLOTS;
-	// The verifier knows no bound of a remainder.
-	asm volatile("" : "+r"(at));
-	if (!servers || at >= PAGE_SLOTS)
-		return false;
-	work->rule.target = servers[at];
-	return true;
-}
-
-// Returns whether a first packet goes to its hashed server.
-INLINE bool open_connection(struct work *work, volatile struct shared *shared)
-{
-	if (!work->may_open || !work->version)
-		return false;
-	memory_barrier(work);
-	work->clients.prefix_len = CLIENTS_BITS;
-	work->clients.scope = shared->rules_scope;
-	copy(work->clients.vip, work->key.addresses.destination, 16);
-	work->clients.port = work->key.ports >> 16;
-	work->clients.protocol = work->key.protocol;
-	work->clients.is_ipv6 = work->key.is_ipv6;
-	copy(work->clients.address, work->key.addresses.source, 16);
-	const struct rule *rule = map_lookup_elem(&atm_rules, &work->clients);
-	if (!rule)
-		return false;
-	work->rule = *rule;
-	if (work->rule.choice != BY_CLIENT && !find_slot(work))
-		return false;
-	struct binding *binding = &work->binding;
-	if (work->is_bound)
-		return binding->flow.service == work->rule.service && binding->flow.server == work->rule.target &&
-		       find_path(work, shared, TO_OPEN) && report(work, shared);
-	*binding = (struct binding){
-		.flow.client_port = work->key.ports,
-		.flow.vip_port = work->key.ports >> 16,
-		.flow.service = work->rule.service,
-		.flow.server = work->rule.target,
-		.mode = REPORT,
-		.iface = work->rule.iface,
-	};
-	copy(binding->flow.client, work->key.addresses.source, 16);
-	binding->seal = seal_binding(&work->key, binding);
-	if (!find_path(work, shared, TO_OPEN))
-		return false;
-	if (work->path.has_replies)
-		reverse(work);
-	return report(work, shared);
 }

@@ -3,34 +3,42 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use aya::Ebpf;
 use aya::maps::{ArrayOfMaps, HashMap, IterableMap as _, Map, MapData, PerCpuArray};
 use dataplane_maps::{
-    Binding, COUNTERS_MAX, Clients, Egress, Key, Maps, NETWORKS_MAX, PATHS_MAX, Path, PathKey,
-    Report, Rule, TABLES_MAX,
+    Binding, COUNTERS_MAX, CYCLES_MAX, Clients, Egress, Key, Maps, NETWORKS_MAX, Note, Noting,
+    PATHS_MAX, Path, PathKey, Report, Rule, TABLES_MAX, VOTERS_MAX, Voter,
 };
 use parking_lot::Mutex;
+use zerocopy::FromBytes as _;
 
 use crate::raw_map::RawMap;
-use crate::reports::{RING_LEN, Ring};
-use crate::shared::{SharedPage, field};
+use crate::reports::Ring;
+use crate::shared::{SharedPage, TICKETS, field};
 use crate::{flatten_error, take_map};
 
 /// The slots in one value of `atm_slots`. With the kernel's header, it fills a page of memory.
 pub(crate) const PAGE_SLOTS: usize = 2000;
 const PAGES: u16 = 33;
+/// The sizes of the rings in bytes. They hold 18,724 reports and 6,553 notes.
+const RING_LEN: u32 = 1 << 20;
+const NOTES_LEN: u32 = 1 << 19;
 
 /// The name and the number of entries of each map. As many networks may be out of date as are in
 /// effect.
-pub(crate) const SIZES: [(&str, u32); 6] = [
+pub(crate) const SIZES: [(&str, u32); 7] = [
     ("atm_counters", COUNTERS_MAX as u32),
     ("atm_paths", PATHS_MAX),
     ("atm_rules", 2 * NETWORKS_MAX),
     ("atm_routes", 2 * NETWORKS_MAX),
-    ("atm_slots", TABLES_MAX as u32 * PAGES as u32),
+    (
+        "atm_slots",
+        TABLES_MAX as u32 * PAGES as u32 + CYCLES_MAX as u32,
+    ),
     ("atm_reports", RING_LEN),
+    ("atm_notes", NOTES_LEN),
 ];
 
 /// `BPF_F_NO_PREALLOC`, as in the definition of `atm_bindings`.
@@ -53,6 +61,7 @@ pub struct FastPath {
     slots: RawMap<[u16; 2], [u16; PAGE_SLOTS]>,
     counters: PerCpuArray<MapData, [u64; 3]>,
     ring: Ring,
+    notes: Ring,
     /// See [`Kernel`](crate::Kernel).
     ahead: i64,
 }
@@ -72,9 +81,12 @@ struct Bindings {
 impl FastPath {
     /// Takes the maps from an object that was loaded with [`SIZES`].
     pub(crate) fn new(object: &mut Ebpf, shared: Arc<SharedPage>, ahead: i64) -> io::Result<Self> {
-        let Some(Map::RingBuf(ring)) = object.take_map("atm_reports") else {
+        let rings = ["atm_reports", "atm_notes"].map(|name| object.take_map(name));
+        let [Some(Map::RingBuf(ring)), Some(Map::RingBuf(notes))] = rings else {
             return Err(io::ErrorKind::NotFound.into());
         };
+        let random = || getrandom::u64().map_err(|error| io::Error::other(error.to_string()));
+        shared.store_all(field!(key), &[random()?, random()?]);
         // These stay in the object, because its programs refer to their descriptors.
         let data = |name| match object.map(name) {
             Some(Map::HashMap(map) | Map::LpmTrie(map)) => Ok(map),
@@ -94,7 +106,8 @@ impl FastPath {
             rules: RawMap::new(data("atm_rules")?)?,
             routes: RawMap::new(data("atm_routes")?)?,
             slots: RawMap::new(data("atm_slots")?)?,
-            ring: Ring::new(ring)?,
+            ring: Ring::new(ring, RING_LEN)?,
+            notes: Ring::new(notes, NOTES_LEN)?,
             current: Mutex::new(take_map(object, "atm_bindings")?),
             counters: take_map(object, "atm_counters")?,
             shared,
@@ -102,6 +115,22 @@ impl FastPath {
         };
         maps.enable(None);
         Ok(maps)
+    }
+
+    /// Returns the key with which this kernel accepts and echoes notes. It ends with the process,
+    /// as the notes do.
+    pub fn echo_key(&self) -> [u64; 2] {
+        [0, 1].map(|at| self.shared.load(field!(key) + at))
+    }
+
+    fn ticket(&self, ticket: u64) -> &AtomicU64 {
+        let at = usize::try_from(ticket % u64::from(TICKETS)).unwrap_or(0);
+        self.shared.word(field!(tickets) + at)
+    }
+
+    fn turn(&self, table: u16) -> &AtomicU64 {
+        let at = usize::from(table % CYCLES_MAX);
+        self.shared.word(field!(turns) + at)
     }
 
     pub fn bindings_max(&self) -> u32 {
@@ -160,7 +189,9 @@ impl FastPath {
     pub fn reset(&self) -> usize {
         self.enable(None);
         self.set_reporting(false);
-        self.read_reports(|_| ());
+        self.set_noting(None);
+        self.read_reports(|_, noting| noting.into_iter().for_each(|it| _ = self.cancel(it.ticket)));
+        self.read_notes(|_| ());
         self.take_unreported();
         self.paths.clear();
         self.rules.clear();
@@ -229,9 +260,12 @@ impl Maps for FastPath {
     fn set_slots(&self, table: u16, servers: Option<&[u16]>) -> bool {
         let keys = Vec::from_iter((0..PAGES).map(|page| [table, page]));
         if let Some(servers) = servers {
-            let mut pages = vec![[0; PAGE_SLOTS]; keys.len()];
+            if table >= TABLES_MAX {
+                self.turn(table).store(0, Ordering::Relaxed);
+            }
+            let mut pages = vec![[0; PAGE_SLOTS]; servers.len().div_ceil(PAGE_SLOTS)];
             pages.as_flattened_mut()[..servers.len()].copy_from_slice(servers);
-            if self.slots.write(&keys, &pages).is_empty() {
+            if self.slots.write(&keys[..pages.len()], &pages).is_empty() {
                 return true;
             }
         }
@@ -239,8 +273,57 @@ impl Maps for FastPath {
         servers.is_none()
     }
 
-    fn read_reports(&self, each: impl FnMut(&Report)) -> usize {
-        self.ring.read(each)
+    fn skip_turn(&self, table: u16) {
+        self.turn(table).fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn set_load(&self, at: u16, server: u16, weight: u16, connections: u32) {
+        let load = u64::from(connections) << 32 | u64::from(server) << 16 | u64::from(weight);
+        self.shared.store(field!(loads) + usize::from(at), load);
+    }
+
+    fn set_voters(&self, voters: &[Voter]) {
+        let all: [Voter; VOTERS_MAX] =
+            std::array::from_fn(|at| voters.get(at).copied().unwrap_or_default());
+        let words: [u64; VOTERS_MAX * size_of::<Voter>() / 8] = zerocopy::transmute!(all);
+        self.shared.store_all(field!(voters), &words);
+    }
+
+    fn set_noting(&self, voters: Option<usize>) {
+        let hops = voters.map_or(0, |count| count as u64 + 1);
+        if self.shared.load(field!(hops)) != hops {
+            self.shared.store(field!(hops), hops);
+        }
+    }
+
+    fn set_stamp(&self, stamp: [u64; 3]) {
+        self.shared.store_all(field!(stamp), &stamp);
+        fence(Ordering::SeqCst);
+    }
+
+    fn is_waiting(&self, ticket: u64) -> bool {
+        self.ticket(ticket).load(Ordering::SeqCst) == ticket
+    }
+
+    fn cancel(&self, ticket: u64) -> bool {
+        let order = Ordering::SeqCst;
+        let cleared = self
+            .ticket(ticket)
+            .compare_exchange(ticket, 0, order, order);
+        cleared.is_ok()
+    }
+
+    fn read_notes(&self, mut each: impl FnMut(&Note)) {
+        self.notes
+            .read(|bytes| Note::read_from_bytes(bytes).iter().for_each(&mut each));
+    }
+
+    fn read_reports(&self, mut each: impl FnMut(&Report, Option<&Noting>)) -> usize {
+        self.ring.read(|bytes| {
+            if let Ok((report, rest)) = Report::read_from_prefix(bytes) {
+                each(&report, Noting::read_from_bytes(rest).ok().as_ref());
+            }
+        })
     }
 
     fn take_unreported(&self) -> Vec<u16> {

@@ -151,19 +151,15 @@ INLINE bool is_bound(struct __sk_buff *skb, struct work *work, volatile struct s
 	if (work->taken)
 		lose();
 	work->taken = 0;
-	work->is_syn = work->may_open = work->is_xdp = false;
+	work->is_syn = work->may_open = work->is_xdp = work->needs_echo = false;
 	work->interface_in = skb->ifindex;
 	work->is_to_host = skb->pkt_type == PACKET_HOST;
 	return !skb->vlan_present && parse_frame(work, skb, false, skb->len, skb->gso_size) &&
 	       follow_binding(work, shared);
 }
 
-INLINE int send_taken(struct __sk_buff *skb)
+CALLED int send_to_server(struct __sk_buff *skb, struct work *work)
 {
-	struct work *work = only(&atm_work);
-	if (!work || work->taken != skb->len || work->interface_in != skb->ifindex)
-		return TC_ACT_UNSPEC;
-	work->taken = 0;
 	bool failed = false;
 	if (work->path.action == NAT)
 		failed = work->key.is_ipv6 ? tc_nat(skb, work, 40) : tc_nat(skb, work, 20);

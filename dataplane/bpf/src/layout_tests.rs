@@ -3,7 +3,9 @@
 use std::mem::offset_of;
 
 use btfparse::{ErrorKind, Offset, Readable, TypeInformation, TypeVariant};
-use dataplane_maps::{Binding, Clients, Egress, Flow, Key, Path, PathKey, Report, Rule};
+use dataplane_maps::{
+    Binding, Clients, Egress, Flow, Key, Note, Noting, Path, PathKey, Report, Rule, Voter,
+};
 
 use crate::handshakes::Sample;
 use crate::shared::Shared;
@@ -47,17 +49,20 @@ fn each_type_has_the_size_and_the_fields_of_its_twin() {
     compare! {
         "key" = Key: addresses ports protocol is_ipv6 zero;
         "flow" = Flow: client client_port vip_port service server;
-        "binding" = Binding: last_use seal flow source_port mode is_reply iface zero;
+        "binding" = Binding: last_use seal flow source_port mode is_reply iface zero scope;
         "path_key" = PathKey: service server is_reply;
         "egress" = Egress: link mtu iface zero;
         "path" = Path: seal addresses egress counter port action right has_source has_replies;
         "clients" = Clients: prefix_len scope vip port protocol is_ipv6 address;
-        "rule" = Rule: service target choice iface zero;
+        "rule" = Rule: service target choice iface is_noted zero turns first_load loads unused;
+        "voter" = Voter: key addresses egress;
+        "noting" = Noting: ticket source_port len iface zero frame;
+        "note" = Note: tag ticket stamp flow source_port is_ipv6 hop is_echo zero;
         "report" = Report: flow tcp len is_reply is_new;
         "handshake" = Sample: address client port client_port state first_syn_at last_syn_at;
         "shared" = Shared: deadline dropped epoch lost paused_until roles bindings_epoch version
             rules_scope routes_scope wake_at fence_always round screens refused interfaces macs
-            has_unreported unreported;
+            has_unreported unreported hops stamp key voters tickets last_ticket turns loads;
     }
     let fixed = offset_of!(Clients, address) - offset_of!(Clients, scope);
     assert_eq!(Clients::FIXED_BITS as usize, 8 * fixed);

@@ -34,11 +34,11 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use aya::maps::{Map, MapData, MapError, PerCpuArray};
+use aya::maps::{Map, MapData, MapError, PerCpuArray, ProgramArray};
 use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
 use aya::programs::{
-    Link, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType, TestRun, TestRunOptions,
-    Xdp, XdpMode, tc,
+    Link, LinkOrder, Program, ProgramError, SchedClassifier, SocketFilter, TcAttachType, TestRun,
+    TestRunOptions, Xdp, XdpMode, tc,
 };
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
@@ -187,6 +187,7 @@ impl Kernel {
         socket: BorrowedFd<'_>,
     ) -> io::Result<()> {
         self.attach_forward(iface, interface)?;
+        self.programs.lock().link_tail()?;
         self.attach_socket_filter("atm_filter", socket)
     }
 
@@ -254,7 +255,7 @@ impl Kernel {
         const TC_ACT_REDIRECT: u32 = 7;
         const XDP_TX: u32 = 3;
         let mut programs = self.programs.lock();
-        let mut out = vec![0; frame.len() + 64];
+        let mut out = vec![0; frame.len() + 128];
         let mut options = TestRunOptions::new();
         (options.data_in, options.data_out) = (Some(frame), Some(&mut out[..]));
         let (ran, sends) = if is_xdp {
@@ -295,6 +296,16 @@ impl Programs {
             Ok(()) | Err(ProgramError::AlreadyLoaded) => Ok(program),
             Err(error) => Err(flatten_error(error)),
         }
+    }
+
+    /// Loads the program with which `atm_filter` continues for a first packet.
+    fn link_tail(&mut self) -> io::Result<()> {
+        let tail = self.get("atm_filter_first", SocketFilter::load)?;
+        let tail = tail.fd().map_err(flatten_error)?.try_clone()?;
+        let array = self.object.map_mut("atm_tail");
+        let array = ProgramArray::try_from(array.ok_or(io::ErrorKind::NotFound)?);
+        let linked = array.and_then(|mut it| it.set(0, &tail, 0));
+        linked.map_err(flatten_error)
     }
 
     fn attach(
@@ -408,6 +419,7 @@ mod tests {
                 load_all(&mut programs, |name| {
                     FAST_PATH.iter().any(|it| name.starts_with(it))
                 });
+                programs.link_tail().unwrap();
                 let filter = programs.object.program("atm_filter").unwrap();
                 let size = filter.info().unwrap().size_translated().unwrap();
                 assert!(size <= SOCKET_FILTER_MAX, "atm_filter has {size} bytes");

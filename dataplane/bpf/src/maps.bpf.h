@@ -21,6 +21,23 @@
 // The slots of a Maglev table, and those in one value of `atm_slots`.
 #define SLOTS 65537
 #define PAGE_SLOTS 2000
+// The sizes of the arrays in `struct shared`, and the longest frame that may get a note.
+#define VOTERS_MAX 4
+#define TICKETS 2048
+#define CYCLES 1024
+#define LOADS 2048
+#define NOTED_FRAME_MAX 128
+
+struct egress {
+	__u16 link[6], mtu;
+	__u8 iface, zero;
+} __attribute__((aligned(8)));
+
+struct voter {
+	__u64 key[2];
+	__u32 addresses[2];
+	struct egress egress;
+};
 
 struct shared {
 	__u64 deadline, dropped, epoch, lost, paused_until;
@@ -44,6 +61,17 @@ struct shared {
 	__u64 interfaces[256], macs[256];
 	// One bit for each service, set if a first packet did not fit into `atm_reports`.
 	__u64 has_unreported, unreported[1024];
+	// The number of `voters` plus one, or 0 if the kernel must write no notes.
+	__u64 hops, stamp[3];
+	// The key with which this host accepts and echoes the notes of others.
+	__u64 key[2];
+	struct voter voters[VOTERS_MAX];
+	// The tickets of the first packets that wait for an echo. Whoever clears one sends its packet.
+	__u64 tickets[TICKETS], last_ticket;
+	// The position in each cycle of turns.
+	__u64 turns[CYCLES];
+	// The candidates of `wlc`: live connections << 32 | server << 16 | weight.
+	__u64 loads[LOADS];
 };
 
 // An IPv4 address occupies the first 32-bit word of its array. The other three words are zero.
@@ -57,29 +85,25 @@ struct key {
 	__u8 protocol, is_ipv6, zero[2];
 } __attribute__((aligned(8)));
 
-// The types from here to `struct report` are documented in dataplane/maps.
+// The types from here to `struct note` are documented in dataplane/maps.
 struct flow {
 	__u32 client[4];
 	__u16 client_port, vip_port, service, server;
 } __attribute__((aligned(8)));
 
-enum mode { PUNT, REPORT, QUIET };
+enum mode { PUNT, REPORT, QUIET, NOTED };
 
 struct binding {
 	__u64 last_use, seal;
 	struct flow flow;
 	__u16 source_port;
-	__u8 mode, is_reply, iface, zero[3];
+	__u8 mode, is_reply, iface, zero;
+	__u16 scope;
 };
 
 struct path_key {
 	__u16 service, server;
 	__u32 is_reply;
-} __attribute__((aligned(8)));
-
-struct egress {
-	__u16 link[6], mtu;
-	__u8 iface, zero;
 } __attribute__((aligned(8)));
 
 enum action { DIRECT, NAT, TUNNEL4, TUNNEL6 };
@@ -100,11 +124,12 @@ struct clients {
 	__u32 address[4];
 };
 
-enum choice { BY_ADDRESS_AND_PORT, BY_ADDRESS, BY_CLIENT };
+enum choice { BY_ADDRESS_AND_PORT, BY_ADDRESS, BY_CLIENT, BY_TURN };
 
 struct rule {
 	__u16 service, target;
-	__u8 choice, iface, zero[2];
+	__u8 choice, iface, is_noted, zero;
+	__u16 turns, first_load, loads, unused;
 } __attribute__((aligned(8)));
 
 struct page_key {
@@ -116,6 +141,34 @@ struct report {
 	struct tcphdr tcp;
 	__u16 len;
 	__u8 is_reply, is_new;
+};
+
+struct noting {
+	__u64 ticket;
+	__u16 source_port;
+	__u8 len, iface, zero[4], frame[NOTED_FRAME_MAX];
+};
+
+struct note {
+	__u64 tag, ticket, stamp[3];
+	struct flow flow;
+	__u16 source_port;
+	__u8 is_ipv6, hop, is_echo, zero[3];
+};
+
+// The headers that precede a first packet on its way to a voter and back.
+struct datagram {
+	__u16 padding, link[6], type;
+	struct iphdr ip;
+	struct udphdr udp;
+	__u32 format;
+	struct note note;
+};
+
+// The search for the server with the fewest connections.
+struct contest {
+	__u64 best, tied;
+	__u32 next, end, at;
 };
 
 union transport {
@@ -148,6 +201,9 @@ struct work {
 	struct rule rule;
 	struct report report;
 	struct headers in, out;
+	struct datagram datagram;
+	struct voter voter;
+	struct contest contest;
 	__u64 version, barrier, mac;
 	// The length of the frame that the socket filter claimed for the fast path, or 0 once the tc
 	// program has sent it.
@@ -169,6 +225,8 @@ struct work {
 	__u32 changes_state, has_syn, is_syn;
 	// Set if the packet has a binding, and if it may be the first one of a connection.
 	__u32 is_bound, may_open;
+	// Set if the claimed frame must go to the voters first.
+	__u32 needs_echo;
 	// The first option of a SYN, as it came and as it leaves. They differ if its MSS is too large.
 	__u32 option, new_option;
 	__u32 index;
@@ -248,6 +306,9 @@ SEC("maps") struct map atm_rules = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct client
 SEC("maps") struct map atm_routes = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct clients), sizeof(struct egress), 1, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_slots = { BPF_MAP_TYPE_HASH, sizeof(struct page_key), 2 * PAGE_SLOTS, 1, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_reports = { BPF_MAP_TYPE_RINGBUF, 0, 0, 4096, 0 };
+SEC("maps") struct map atm_notes = { BPF_MAP_TYPE_RINGBUF, 0, 0, 4096, 0 };
+// Holds `atm_filter_first`.
+SEC("maps") struct map atm_tail = { BPF_MAP_TYPE_PROG_ARRAY, 4, 4, 1, 0 };
 // The map of bindings is the only element of this array, so that `Kernel::resize` can replace
 // it. The loader reads the definition of an inner map only from BTF.
 #define NUMBER(name, value) int (*name)[value]

@@ -7,6 +7,7 @@ HELPER(long, map_update_elem, void *, const void *, const void *, __u64);
 HELPER(long, map_delete_elem, void *, const void *);
 HELPER(__u64, ktime_get_boot_ns, void);
 HELPER(__u32, get_prandom_u32, void);
+HELPER(long, tail_call, void *, void *, __u32);
 HELPER(long, redirect, __u32, __u64);
 HELPER(long, skb_adjust_room, void *, __s32, __u32, __u64);
 HELPER(__u64, xdp_get_buff_len, void *);
@@ -16,6 +17,7 @@ HELPER(long, xdp_adjust_head, void *, int);
 HELPER(void *, ringbuf_reserve, void *, __u64, __u64);
 HELPER(void, ringbuf_submit, void *, __u64);
 HELPER(void, ringbuf_discard, void *, __u64);
+HELPER(long, ringbuf_output, void *, const void *, __u64, __u64);
 HELPER(__u64, ringbuf_query, void *, __u64);
 
 // Folds a sum of words into 16 bits (RFC 1071, section 2).

@@ -1,5 +1,5 @@
-//! Reads the ring buffer in which the kernel reports packets. aya's reader stops at a record that
-//! is still being written, whereas this one waits for it.
+//! Reads a ring buffer of the kernel's reports or notes. aya's reader stops at a record that is
+//! still being written, whereas this one waits for it.
 
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::sync::atomic::Ordering;
@@ -7,17 +7,16 @@ use std::time::Duration;
 use std::{io, thread};
 
 use aya::maps::MapData;
-use dataplane_maps::Report;
 use parking_lot::Mutex;
+use zerocopy::IntoBytes as _;
 
 use crate::shared::Mapping;
 
-/// The size of the ring in bytes. It holds 18,724 reports.
-pub(crate) const RING_LEN: u32 = 1 << 20;
 /// The bits in a record's header (`BPF_RINGBUF_BUSY_BIT`, `BPF_RINGBUF_DISCARD_BIT`).
 const BUSY: u64 = 1 << 31;
 const DISCARDED: u64 = 1 << 30;
-const REPORT_WORDS: usize = size_of::<Report>() / 8;
+/// The longest record, in words.
+const WORDS_MAX: usize = 24;
 
 pub(crate) struct Ring {
     map: MapData,
@@ -26,15 +25,18 @@ pub(crate) struct Ring {
     /// The producer's position.
     producer: Mapping,
     records: Mapping,
+    /// The size in bytes, a power of two.
+    len: u32,
 }
 
 impl Ring {
-    pub(crate) fn new(map: MapData) -> io::Result<Self> {
+    pub(crate) fn new(map: MapData, len: u32) -> io::Result<Self> {
         let page = rustix::param::page_size();
         Ok(Self {
             consumer: Mutex::new(Mapping::new(map.fd(), 0, page, true)?),
             producer: Mapping::new(map.fd(), page, page, false)?,
-            records: Mapping::new(map.fd(), 2 * page, RING_LEN as usize, false)?,
+            records: Mapping::new(map.fd(), 2 * page, len as usize, false)?,
+            len,
             map,
         })
     }
@@ -43,10 +45,10 @@ impl Ring {
         self.map.fd().as_fd()
     }
 
-    pub(crate) fn read(&self, mut each: impl FnMut(&Report)) -> usize {
+    pub(crate) fn read(&self, mut each: impl FnMut(&[u8])) -> usize {
         let consumer = self.consumer.lock();
         let (mut position, end) = (consumer.read(0), self.producer.read(0));
-        let mut count = 0;
+        let (mut count, mut buffer) = (0, [0; WORDS_MAX]);
         while position < end {
             let header = self.word(position, 0);
             if header & BUSY != 0 {
@@ -54,11 +56,15 @@ impl Ring {
                 thread::sleep(Duration::from_micros(1));
                 continue;
             }
-            let words: [u64; REPORT_WORDS] = std::array::from_fn(|at| self.word(position, 1 + at));
-            position += 8 * (1 + REPORT_WORDS) as u64;
+            let count_of_words = usize::from(header.to_le_bytes()[0]) / 8;
+            let words = &mut buffer[..count_of_words];
+            (1..)
+                .zip(&mut *words)
+                .for_each(|(at, word)| *word = self.word(position, at));
+            position += 8 * (1 + count_of_words) as u64;
             consumer.word(0).store(position, Ordering::Release);
             if header & DISCARDED == 0 {
-                each(&zerocopy::transmute!(words));
+                each(words.as_bytes());
                 count += 1;
             }
         }
@@ -67,7 +73,8 @@ impl Ring {
 
     /// Returns the word that lies `word` words after the byte at `position`.
     fn word(&self, position: u64, word: usize) -> u64 {
-        let first = usize::try_from(position % u64::from(RING_LEN)).unwrap_or(0) / 8;
-        self.records.read((first + word) % (RING_LEN as usize / 8))
+        let first = usize::try_from(position & u64::from(self.len - 1)).unwrap_or(0) / 8;
+        self.records
+            .read((first + word) & (self.len as usize / 8 - 1))
     }
 }

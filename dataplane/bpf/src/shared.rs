@@ -6,7 +6,10 @@ use std::os::fd::AsFd;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
+use dataplane_maps::{CYCLES_MAX, LOADS_MAX, VOTERS_MAX, Voter};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+
+pub(crate) const TICKETS: u16 = 2048;
 
 /// The twin of `struct shared`, which documents the fields. Only their offsets are used.
 #[repr(C)]
@@ -30,6 +33,14 @@ pub(crate) struct Shared {
     pub(crate) macs: [u64; 256],
     pub(crate) has_unreported: u64,
     pub(crate) unreported: [u64; 1024],
+    pub(crate) hops: u64,
+    pub(crate) stamp: [u64; 3],
+    pub(crate) key: [u64; 2],
+    pub(crate) voters: [Voter; VOTERS_MAX],
+    pub(crate) tickets: [u64; TICKETS as usize],
+    pub(crate) last_ticket: u64,
+    pub(crate) turns: [u64; CYCLES_MAX as usize],
+    pub(crate) loads: [u64; LOADS_MAX as usize],
 }
 
 /// Expands to the index of the word at which a field of [`Shared`] begins.
@@ -59,6 +70,12 @@ impl SharedPage {
 
     pub(crate) fn store(&self, index: usize, value: u64) {
         self.word(index).store(value, Ordering::Release);
+    }
+
+    pub(crate) fn store_all(&self, first: usize, values: &[u64]) {
+        (first..)
+            .zip(values)
+            .for_each(|(at, it)| self.store(at, *it));
     }
 }
 

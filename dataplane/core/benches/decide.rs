@@ -333,15 +333,7 @@ impl Sink for Null {
         true
     }
 
-    fn change_client(&mut self, _change: ConnectionChange) -> bool {
-        true
-    }
-
-    fn open(&mut self, _key: ConnectionKey, _binding: Binding) -> bool {
-        true
-    }
-
-    fn close(&mut self, _key: ConnectionKey) -> bool {
+    fn write(&mut self, _change: ConnectionChange) -> bool {
         true
     }
 }

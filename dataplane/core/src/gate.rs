@@ -1,9 +1,9 @@
 //! Blocks the forwarder's output unless this ATM holds a valid lease (P1).
 //!
 //! Invariant: only this file calls [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`],
-//! [`Sink::open`], [`Sink::close`], [`Sink::share`], [`Sink::change_client`] and
-//! [`Sink::commit_hash_table`]. Sending on behalf of a VIP needs a [`TxPermit`], which exists only
-//! within a call whose `now` is before the lease's deadline.
+//! [`Sink::write`], [`Sink::share`] and [`Sink::commit_hash_table`]. Sending on behalf of a VIP
+//! needs a [`TxPermit`], which exists only within a call whose `now` is before the lease's
+//! deadline.
 //!
 //! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), report
 //! its role to the cluster ([`broadcast`], [`route_beacon`]), [`ping`] another ATM from its own
@@ -16,8 +16,7 @@ use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
-use model::connections::phase::Update;
-use model::connections::{Binding, ConnectionChange, ConnectionKey};
+use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::ownership::AddressRole;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::lease::Lease;
@@ -50,6 +49,8 @@ pub(crate) struct Gate {
     newest: Option<Epoch>,
     /// Set between installing a snapshot's table and loading the last of its connections.
     pub(crate) is_loading: bool,
+    /// The addresses whose notes this ATM has yet to take over, sorted (ADR-0066).
+    pub(crate) awaited: Vec<IpAddr>,
 }
 
 impl Gate {
@@ -79,6 +80,10 @@ impl Gate {
         self.lease
     }
 
+    pub(crate) const fn awaits_notes(&self) -> bool {
+        !self.awaited.is_empty()
+    }
+
     /// Succeeds if the lease is valid at `now`, and otherwise returns why this ATM is fenced.
     pub(crate) fn check_lease(&self, now: Instant) -> Result<(), DropReason> {
         let lease = self.lease.ok_or(DropReason::NotActive)?;
@@ -97,7 +102,9 @@ impl Gate {
         address: IpAddr,
         now: Instant,
     ) -> Result<(), DropReason> {
-        if !table.roles.has_all() && (self.is_loading || table.role(address) == AddressRole::None) {
+        let lacks_role = || self.is_loading || table.role(address) == AddressRole::None;
+        if (!table.roles.has_all() && lacks_role()) || self.awaited.binary_search(&address).is_ok()
+        {
             return Err(DropReason::NotActive);
         }
         self.check_lease(now)
@@ -111,7 +118,7 @@ impl Gate {
         service: VirtualServiceId,
         now: Instant,
     ) -> Result<(), DropReason> {
-        if table.roles.has_all() {
+        if table.roles.has_all() && !self.awaits_notes() {
             return self.check_lease(now);
         }
         self.check_role(table, table.service_of(service)?.vip, now)
@@ -172,16 +179,6 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
-    pub(crate) fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        self.out.open(key, binding)
-    }
-
-    #[must_use]
-    pub(crate) fn close(&mut self, key: ConnectionKey) -> bool {
-        self.out.close(key)
-    }
-
-    #[must_use]
     pub(crate) fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
         self.out.share(key, change, seen)
     }
@@ -197,13 +194,8 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
-    pub(crate) fn change_client(&mut self, change: ConnectionChange) -> bool {
-        self.out.change_client(change)
-    }
-
-    #[must_use]
-    pub(crate) fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
-        self.out.update(key, update)
+    pub(crate) fn write(&mut self, change: ConnectionChange) -> bool {
+        self.out.write(change)
     }
 
     #[must_use]
@@ -346,14 +338,6 @@ impl<S: Sink> Sink for Resolving<'_, S> {
         self.out.last_use(key)
     }
 
-    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        self.out.open(key, binding)
-    }
-
-    fn close(&mut self, key: ConnectionKey) -> bool {
-        self.out.close(key)
-    }
-
     fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
         self.out.share(key, change, seen)
     }
@@ -374,12 +358,8 @@ impl<S: Sink> Sink for Resolving<'_, S> {
         self.out.commit_hash_table(service, version)
     }
 
-    fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
-        self.out.update(key, update)
-    }
-
-    fn change_client(&mut self, change: ConnectionChange) -> bool {
-        self.out.change_client(change)
+    fn write(&mut self, change: ConnectionChange) -> bool {
+        self.out.write(change)
     }
 }
 
@@ -427,14 +407,6 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
 
     fn deliver(&mut self, _head: &[u8], _body: &[u8]) {}
 
-    fn open(&mut self, _key: ConnectionKey, _binding: Binding) -> bool {
-        false
-    }
-
-    fn close(&mut self, _key: ConnectionKey) -> bool {
-        false
-    }
-
     fn mark_hashed(&mut self, _service: VirtualServiceId) -> bool {
         false
     }
@@ -443,7 +415,7 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
         false
     }
 
-    fn change_client(&mut self, _change: ConnectionChange) -> bool {
+    fn write(&mut self, _change: ConnectionChange) -> bool {
         false
     }
 }

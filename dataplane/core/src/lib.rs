@@ -61,7 +61,7 @@ pub use nat::five_tuple::readdress;
 pub use neighbour::atms::{Claimant, OtherAtms, Owners};
 pub use neighbour::loss::Loss;
 pub use neighbour::probe::Silence;
-pub use offload::ClusterAddresses;
+pub use offload::{ClusterAddresses, EchoVoter, kept_notes};
 pub use outliers::Outlier;
 pub use scheduler::hashing_table::HashingTable;
 pub use sink::Sink;

@@ -2,8 +2,7 @@
 
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
-use model::connections::phase::Update;
-use model::connections::{Binding, ConnectionChange, ConnectionKey};
+use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::{DatagramKey, FiveTuple, IfaceId, TsoParams};
@@ -39,19 +38,9 @@ pub trait Sink {
         None
     }
 
-    /// Requests replication of a new connection. Returns `false` if the queue is full; the packet
-    /// is then dropped.
-    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool;
-
-    /// Requests replication of a connection's end. Returns `false` if the queue is full; the
-    /// forwarder retries later.
-    fn close(&mut self, key: ConnectionKey) -> bool;
-
-    /// Requests replication of a connection's phase. Returns `false` if the queue is full; the
-    /// forwarder retries later.
-    fn update(&mut self, _key: ConnectionKey, _update: Update) -> bool {
-        false
-    }
+    /// Requests a sync record. Returns `false` if the queue is full. Records reach the log in
+    /// order, but may be lost.
+    fn write(&mut self, change: ConnectionChange) -> bool;
 
     /// Requests a change to a connection record at an ECMP address (ADR-0037). `seen` is the latest
     /// version of the hash table in the forwarding table. Returns `false` if the queue is full.
@@ -70,10 +59,6 @@ pub trait Sink {
     fn find_datagram(&mut self, _key: DatagramKey) -> bool {
         false
     }
-
-    /// Requests a change to a sticky client: `Stick`, `Unstick` or `ClientServer`. Returns `false`
-    /// if the queue is full; the forwarder retries later.
-    fn change_client(&mut self, change: ConnectionChange) -> bool;
 
     /// Requests that a service's `next` server set become its `current` one, if it still has this
     /// version (ADR-0032). Returns `false` if the queue is full; the forwarder retries later.

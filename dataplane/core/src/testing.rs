@@ -6,10 +6,12 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
+use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::phase::Update;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
-use model::ids::{ServerId, VirtualServiceId};
+use model::ids::{NodeId, ServerId, VirtualServiceId};
+use model::notes::{Collection, Notebook, Voters};
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, MutableArpPacket};
 use pnet_packet::ethernet::{EtherType, EtherTypes, MutableEthernetPacket};
 use pnet_packet::ip::IpNextHeaderProtocol;
@@ -21,7 +23,8 @@ use pnet_packet::udp::MutableUdpPacket;
 use pnet_packet::util;
 
 use crate::{
-    Checksum, DatagramKey, IfaceId, MacAddr, NetworkSet, Offload, RealServer, Sink, VirtualService,
+    Checksum, DatagramKey, Forwarder, IfaceId, MacAddr, NetworkSet, Offload, RealServer, Sink,
+    VirtualService,
 };
 
 const FITS: &str = "the buffer has room for the header";
@@ -49,6 +52,8 @@ pub struct Recorder {
     pub datagrams: Vec<DatagramKey>,
     /// The requested changes to sticky clients.
     pub clients: Vec<ConnectionChange>,
+    /// The services whose removed servers may go, each with the version of the hash tables.
+    pub settled: Vec<(VirtualServiceId, u32)>,
     /// The requests to commit a service's hash table, with its version.
     pub hash_commits: Vec<(VirtualServiceId, u32)>,
     /// The requests to mark a service as hashed.
@@ -73,14 +78,6 @@ impl Sink for Recorder {
         self.relayed.push([head, body].concat());
     }
 
-    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        enqueue(&mut self.opened, (key, binding), self.full)
-    }
-
-    fn close(&mut self, key: ConnectionKey) -> bool {
-        enqueue(&mut self.closed, key, self.full)
-    }
-
     fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
         enqueue(&mut self.shared, (key, change, seen), self.full)
     }
@@ -101,13 +98,50 @@ impl Sink for Recorder {
         enqueue(&mut self.hash_commits, (service, version), self.full)
     }
 
-    fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
-        enqueue(&mut self.updated, (key, update), self.full)
+    fn write(&mut self, change: ConnectionChange) -> bool {
+        match change {
+            ConnectionChange::Open(key, binding) => {
+                enqueue(&mut self.opened, (key, binding), self.full)
+            }
+            ConnectionChange::Close(key) => enqueue(&mut self.closed, key, self.full),
+            ConnectionChange::Update(key, update) => {
+                enqueue(&mut self.updated, (key, update), self.full)
+            }
+            ConnectionChange::Settle(service, seen) => {
+                enqueue(&mut self.settled, (service, seen), self.full)
+            }
+            ConnectionChange::Unstick(_)
+            | ConnectionChange::Stick(..)
+            | ConnectionChange::ClientServer(..)
+            | ConnectionChange::Ecmp(..) => enqueue(&mut self.clients, change, self.full),
+        }
     }
+}
 
-    fn change_client(&mut self, change: ConnectionChange) -> bool {
-        enqueue(&mut self.clients, change, self.full)
+/// Has a lone voter take a forwarder's next batch of notes, confirm it, and answer its collection.
+/// Returns false if there is no batch.
+pub fn confirm_notes(
+    forwarder: &mut Forwarder,
+    notebook: &mut Notebook,
+    now: Instant,
+    out: &mut impl Sink,
+) -> bool {
+    if !forwarder.has_notes() {
+        return false;
     }
+    let batch = forwarder.take_notes();
+    for item in batch.items {
+        notebook.write(item, 0);
+    }
+    if let Some((ticket, services)) = batch.wanted {
+        let services = services.into_iter().collect();
+        let answer = notebook.read(&services);
+        let mut collection = Collection::new(services, Voters::default());
+        collection.add(NodeId(1), answer);
+        forwarder.inherit_notes(ticket, collection.finish());
+    }
+    forwarder.confirm_notes(batch.serial, false, now, out);
+    true
 }
 
 /// Queues a request unless the queue is `full`, and returns whether it did.
@@ -140,10 +174,14 @@ pub fn virtual_service(
         hashing: Default::default(),
         scheduler: Scheduler::Wrr,
         replication: Replication::None,
+        needs_quorum: false,
+        is_shared: false,
+        has_retired: false,
         silent: false,
         share: share.clone().collect(),
         reset: vec![].into(),
         max_per_client: None,
+        limits: vec![].into(),
         allow: NetworkSet::default(),
         passive_checks: false,
         slow_start: None,

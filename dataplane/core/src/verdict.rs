@@ -57,6 +57,8 @@ pub enum DropReason {
     NoService,
     /// The service has no server that takes new connections.
     NoServer,
+    /// Each server that could take the connection has as many as its `max-connections=` allows.
+    ServersFull,
     /// The packet neither opens a connection nor belongs to a known one.
     NoConnection,
     /// The connection table has reached `NumConnections`.
@@ -164,6 +166,7 @@ impl DropReason {
             Self::Stale => "waited too long in the socket",
             Self::NoService => "no service of the VIP has this protocol and port",
             Self::NoServer => "the service has no server that takes new connections",
+            Self::ServersFull => "each server has as many connections as max-connections allows",
             Self::NoConnection => "not a first packet, and its connection is not known",
             Self::TableFull => "NumConnections is reached",
             Self::PendingFull => "too much waits for the records of connections",
@@ -280,6 +283,7 @@ verdicts! {
     Stale "stale"
     NoService "no-service"
     NoServer "no-server"
+    ServersFull "servers-full"
     NoConnection "no-connection"
     TableFull "table-full"
     PendingFull "pending-full"

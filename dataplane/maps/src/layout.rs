@@ -73,13 +73,16 @@ pub enum Mode {
     Report,
     /// Forwards them, but leaves a SYN, FIN or RST to user space.
     Quiet,
+    /// Like `Report`, but a SYN needs a note.
+    Noted,
 }
 
 /// One direction of a connection.
 #[derive(Clone, Copy, Debug, Default, macros::IntoBytes, macros::Immutable)]
 #[repr(C)]
 pub struct Binding {
-    /// The time of the last packet in [`Mode::Quiet`], or 0.
+    /// The time of the last packet in [`Mode::Quiet`], or 0. In [`Mode::Noted`], the kernel keeps
+    /// here which load it has raised, plus one.
     pub last_use: u64,
     pub seal: u64,
     pub flow: Flow,
@@ -89,7 +92,9 @@ pub struct Binding {
     pub is_reply: bool,
     /// The interface on which the packets must arrive.
     pub iface: u8,
-    pub zero: [u8; 3],
+    pub zero: u8,
+    /// The scope of the rules under which the connection has got its server.
+    pub scope: u16,
 }
 
 impl Binding {
@@ -191,17 +196,20 @@ impl Clients {
     pub const FIXED_BITS: u32 = 192;
 }
 
-/// How a [`Rule`] finds the hashed server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, macros::IntoBytes, macros::Immutable)]
+/// How a [`Rule`] finds the server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, macros::IntoBytes, macros::Immutable)]
 #[repr(u8)]
 pub enum Choice {
+    #[default]
     ByAddressAndPort,
     ByAddress,
     ByClient,
+    /// Takes the next slot of a cycle, or the least of the rule's loads if it has any.
+    ByTurn,
 }
 
 /// Lets the kernel open the connections of some [`Clients`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, macros::IntoBytes, macros::Immutable)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, macros::IntoBytes, macros::Immutable)]
 #[repr(C)]
 pub struct Rule {
     pub service: u16,
@@ -210,7 +218,14 @@ pub struct Rule {
     pub choice: Choice,
     /// The interface on which the packets must arrive.
     pub iface: u8,
-    pub zero: [u8; 2],
+    /// Set if a first packet must wait for its note.
+    pub is_noted: bool,
+    pub zero: u8,
+    /// The length of the cycle.
+    pub turns: u16,
+    pub first_load: u16,
+    pub loads: u16,
+    pub unused: u16,
 }
 
 /// A packet that the kernel has forwarded.
@@ -225,6 +240,47 @@ pub struct Report {
     pub is_reply: u8,
     /// Set if the kernel has inserted the connection's bindings for this packet.
     pub is_new: u8,
+}
+
+/// Follows the [`Report`] of a first packet that the kernel has sent to the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, macros::FromBytes)]
+#[repr(C)]
+pub struct Noting {
+    pub ticket: u64,
+    /// The port that the server sees with full NAT, or 0.
+    pub source_port: Port,
+    pub len: u8,
+    pub iface: u8,
+    pub zero: [u8; 4],
+    pub frame: [u8; 128],
+}
+
+/// A note in a datagram, and as its voter keeps it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, macros::FromBytes)]
+#[repr(C)]
+pub struct Note {
+    /// The SipHash-2-4 of the other fields.
+    pub tag: u64,
+    pub ticket: u64,
+    /// The epoch, the generation and the serial number.
+    pub stamp: [u64; 3],
+    pub flow: Flow,
+    pub source_port: Port,
+    pub is_ipv6: u8,
+    /// The number of voters that have yet to echo it.
+    pub hop: u8,
+    pub is_echo: u8,
+    pub zero: [u8; 3],
+}
+
+/// A member whose kernel must echo each note.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, macros::IntoBytes, macros::Immutable)]
+#[repr(C)]
+pub struct Voter {
+    pub key: [u64; 2],
+    /// The IPv4 source and destination of the datagrams.
+    pub addresses: [[u8; 4]; 2],
+    pub egress: Egress,
 }
 
 /// Hashes a key and its value, by which the kernel notices that it has read a value half replaced.

@@ -14,7 +14,7 @@ use dataplane_core::{
 use dataplane_wire::summary::Summary;
 use model::Instant;
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
-use model::connections::{Binding, ConnectionChange, ConnectionKey};
+use model::connections::ConnectionChange;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::state::State;
 
@@ -449,11 +449,6 @@ impl Sink for ReplaySink<'_, '_> {
         self.delivered += 1;
     }
 
-    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        self.changes.push(ConnectionChange::Open(key, binding));
-        true
-    }
-
     /// A replay's table never changes, so its services are marked as hashed from the start.
     fn mark_hashed(&mut self, _service: VirtualServiceId) -> bool {
         true
@@ -465,13 +460,8 @@ impl Sink for ReplaySink<'_, '_> {
         true
     }
 
-    fn change_client(&mut self, change: ConnectionChange) -> bool {
+    fn write(&mut self, change: ConnectionChange) -> bool {
         self.changes.push(change);
-        true
-    }
-
-    fn close(&mut self, key: ConnectionKey) -> bool {
-        self.changes.push(ConnectionChange::Close(key));
         true
     }
 }

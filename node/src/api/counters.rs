@@ -105,6 +105,7 @@ fn by_name(api: &Api, snapshot: &EngineSnapshot, own: &AtmUsage) -> BTreeMap<Str
     for (name, value) in [
         ("replicator-entries", &api.replicator.entries),
         ("replicator-committed", &api.replicator.committed),
+        ("replicator-notes", &api.replicator.notes),
         ("replicator-refused", &api.replicator.refused),
         ("replicator-not-stuck", &api.replicator.not_stuck),
         ("replicator-settled", &api.replicator.hash_commits),

@@ -58,18 +58,19 @@ impl AtmUsage {
             entry.is_some_and(|it| state.leases().address_role(it.vip, lease) != AddressRole::None)
         });
         let recorded = state.connections().counts();
-        let is_alone = node.serves_alone();
+        let is_alone = node.lacks_voters();
         let at_risk = at_risk(&loads, |service| {
             let entry = state.services().get(&service);
             let role = entry.map(|it| state.leases().address_role(it.vip, lease));
             let hashed = snapshot.unrecorded.get(&service).copied().unwrap_or(0);
+            let noted = snapshot.noted.get(&service).copied().unwrap_or(0);
             let paths = recorded.range((service, ServerId(0))..=(service, ServerId(u16::MAX)));
             match role {
                 // An ECMP connection is always either recorded or on its hashed server (ADR-0037).
                 Some(AddressRole::Ecmp { .. }) => u64::MAX,
-                // A fork's records are not replicated to any other ATM.
+                // No other ATM has the notes, or the records of the fork.
                 _ if is_alone => hashed.into(),
-                _ => u64::from(hashed) + paths.map(|(_, count)| count).sum::<u64>(),
+                _ => u64::from(hashed + noted) + paths.map(|(_, count)| count).sum::<u64>(),
             }
         });
         let counters = &snapshot.verdicts;
@@ -173,7 +174,7 @@ impl AtmUsage {
 }
 
 /// Counts the live connections that a failover would lose. `safe` returns how many of a service's
-/// entries, live or idle, have a record or are on their hashed servers.
+/// entries, live or idle, have a record or a note, or are on their hashed servers.
 fn at_risk(loads: &Loads, safe: impl Fn(VirtualServiceId) -> u64) -> u64 {
     let mut by_service = BTreeMap::<VirtualServiceId, (u64, u64)>::new();
     for ((service, _), load) in loads {

@@ -45,7 +45,7 @@ use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MA
 use crate::cluster::rpc::renewal::keep_renewed;
 use crate::cluster::{Node, members, node_lease, peer_table};
 use crate::cluster_file::peer_addrs_of;
-use crate::forwarding::replicator;
+use crate::forwarding::{notes, replicator};
 use crate::ha::driver::{Driver, SwitchoverRequest};
 use crate::health::evidence::{self, Evidence};
 use crate::health::tracked::Tracker;
@@ -449,6 +449,7 @@ impl Startup {
             peer_port: self.shared.settings.peer_listen.port(),
             channels,
             raft,
+            notebook: Default::default(),
             store: store.clone(),
             state_machine: state_machine.clone(),
             lease,
@@ -573,7 +574,8 @@ impl Startup {
         tasks.spawn(peer_table::run(node()));
         tasks.spawn(this.scaled(self_check::run(node(), dataplane())));
         let counters = Arc::clone(&api.replicator);
-        tasks.spawn(replicator::run(node(), events, counters));
+        tasks.spawn(notes::run(node(), events.notes, Arc::clone(&counters)));
+        tasks.spawn(replicator::run(node(), events.records, counters));
         tasks.spawn(this.scaled(run_housekeeping(node(), Arc::clone(data))));
         api
     }

@@ -7,6 +7,7 @@ use dataplane::LeaseCell;
 use futures_util::FutureExt;
 use model::ha::ownership::AddressRole;
 use model::lease::Lease;
+use model::notes::Item;
 use model::state::{Ineligibility, State};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -173,9 +174,27 @@ impl AtmView {
         running.is_some_and(|it| it.state_machine.read_replicated(|_, _| ()).is_none())
     }
 
-    /// Returns true if this ATM records new connections later, although it has no fork.
-    pub fn bypasses_log(&self) -> bool {
-        self.node().is_some_and(|node| node.bypasses_log())
+    /// Returns true if a majority keeps the notes of this ATM and has its hashed servers, although
+    /// it may work on a fork.
+    pub fn has_note_quorum(&self, now: model::Instant) -> bool {
+        let sets = |state: &State| {
+            let all = state.services().keys().filter_map(|id| state.hashing(*id));
+            Vec::from_iter(all.map(|it| (it.current.clone(), it.is_hashed)))
+        };
+        self.node().is_some_and(|node| {
+            node.read_group(State::has_notes)
+                && node.lease.has_quorum_at(now, node.timing.lease)
+                && node.read(sets) == node.read_group(sets)
+        })
+    }
+
+    /// Returns what this ATM would answer to a successor that collects all notes.
+    pub fn notes(&self) -> Vec<(Item, u64)> {
+        let Some(node) = self.node() else {
+            return Vec::new();
+        };
+        let services = node.read(|state| state.services().keys().copied().collect());
+        node.notebook().read(&services)
     }
 
     /// Returns true while another program has the addresses (ADR-0047).

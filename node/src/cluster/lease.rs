@@ -240,6 +240,16 @@ impl LeaseKeeper {
         self.read(Leases::leader_lease)
     }
 
+    /// Returns true if this ATM leads, and a quorum has acknowledged a round within `lease`.
+    pub(crate) fn has_quorum(&self, lease: Duration) -> bool {
+        self.has_quorum_at(self.clock.now(), lease)
+    }
+
+    pub(crate) fn has_quorum_at(&self, now: Instant, lease: Duration) -> bool {
+        let contact = self.rules().quorum_contact(now);
+        contact.is_some_and(|sent| now < sent + lease)
+    }
+
     /// Returns the remaining lease time, or zero if there is no lease.
     pub(crate) fn left(&self) -> Duration {
         self.current().map_or(Duration::ZERO, |lease| {

@@ -10,6 +10,7 @@ use failover::serving::Serving;
 use model::command::{Command, Control, Response};
 use model::health::EventKind;
 use model::ids::{Epoch, NodeId};
+use model::notes::Notebook;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
@@ -46,6 +47,8 @@ pub(crate) struct Node {
     pub(crate) state_machine: StateMachine,
     pub(crate) lease: LeaseKeeper,
     pub(crate) engine: dataplane::Handle,
+    /// The owners' notes, including this ATM's own (ADR-0066).
+    pub(crate) notebook: Mutex<Notebook>,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) data_dir: PathBuf,
     /// The addresses that this ATM should serve, according to the controller's latest decision.

@@ -2,6 +2,7 @@
 
 pub(crate) mod dataplane;
 pub(crate) mod firewall;
+pub(crate) mod notes;
 pub(crate) mod off_link;
 pub(crate) mod reconciler;
 pub(crate) mod replicator;

@@ -1,7 +1,7 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
 //! Changes that arrive while an entry is in flight go into the next one. An entry costs as much as
-//! a hundred records, so see also [`pause`] and [`CLOSE_DELAY`] (ADR-0032). Requests to commit hash
+//! a hundred records, so see also [`CLOSE_DELAY`]. Requests to commit hash
 //! tables (ADR-0032), to watch servers or to mark a service as hashed use separate entries, so sync
 //! records never wait for them.
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dataplane::{SyncEvent, SyncEvents};
+use dataplane::SyncEvent;
 use dataplane_core::DatagramKey;
 use futures_util::future::join4;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
@@ -20,26 +20,24 @@ use model::connections::phase::Phase;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::lease::Lease;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
 use crate::cluster::Node;
 use crate::cluster::peer::datagrams;
 
-/// The timeout for committing an entry. Waiting longer is pointless, because the engine has dropped
-/// the buffered packet by then.
+/// The timeout for committing an entry. The engine repeats its requests.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time for which close records wait for an entry that is needed anyway. No client waits for
 /// them. The engine requests a close record again after 5 s.
 const CLOSE_DELAY: Duration = Duration::from_secs(2);
 
-/// The longest pause between two entries of a busy ATM.
-const PAUSE_MAX: Duration = Duration::from_millis(3);
-
 /// The maximum number of requests to commit a hash table in the queue and in one entry. Excess
 /// requests are dropped, because the engine repeats them every second.
 const HASH_COMMITS_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
+
+type Events = mpsc::Receiver<SyncEvent>;
 
 /// The fields of [`SyncEvent::CommitHashTable`].
 type HashCommitRequest = (Epoch, VirtualServiceId, u32);
@@ -59,6 +57,8 @@ pub(crate) struct ReplicatorCounters {
     /// Connection changes refused because the lease or quorum was lost, the epoch was stale, or the
     /// table was full.
     pub(crate) refused: AtomicU64,
+    /// Notes written, including those that checkpoints repeat.
+    pub(crate) notes: AtomicU64,
     /// Log entries that committed the hash tables of one or more services.
     pub(crate) hash_commits: AtomicU64,
 }
@@ -69,7 +69,7 @@ struct Replicator {
 }
 
 /// Replicates the engine's connection events until shutdown.
-pub(crate) async fn run(node: Arc<Node>, events: SyncEvents, counters: Arc<ReplicatorCounters>) {
+pub(crate) async fn run(node: Arc<Node>, events: Events, counters: Arc<ReplicatorCounters>) {
     let replicator = Replicator { node, counters };
     let (hash_commits, to_commit) = mpsc::channel(HASH_COMMITS_MAX);
     let (marks, to_mark) = mpsc::channel(HASH_COMMITS_MAX);
@@ -88,17 +88,20 @@ impl Replicator {
     /// that precede it.
     async fn replicate(
         &self,
-        mut events: SyncEvents,
+        mut events: Events,
         hash_commits: mpsc::Sender<HashCommitRequest>,
         marks: mpsc::Sender<MarkRequest>,
         strays: mpsc::Sender<DatagramKey>,
     ) {
         let (mut batch, mut number) = (Vec::new(), 0);
         while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
-            await_urgent(&mut events, &mut batch).await;
+            // Without notes, a client may be waiting for the close of its predecessor.
+            if (self.node).read_group(|it| it.has_notes() && it.shared_hosts().next().is_none()) {
+                await_urgent(&mut events, &mut batch).await;
+            }
             let current = self.node.forwarding_lease().map(|lease| lease.epoch);
             self.refuse(&take_stale(&mut batch, current)).await;
-            let (clients, mut oldest_seen) = (count_clients(&batch), None);
+            let mut oldest_seen = None;
             let (mut changes, mut requests) = (Vec::with_capacity(batch.len()), Vec::new());
             for event in batch.drain(..) {
                 match event {
@@ -137,7 +140,6 @@ impl Replicator {
             for request in requests {
                 let _repeated_if_full = hash_commits.try_send(request);
             }
-            pause(&mut events, clients).await;
         }
     }
 
@@ -237,13 +239,13 @@ impl Replicator {
         }
     }
 
+    /// Gives up changes that may yet be committed. The engine repeats all but ECMP requests.
     async fn refuse(&self, changes: &[ConnectionChange]) {
         self.counters
             .refused
             .fetch_add(changes.len() as u64, Ordering::Relaxed);
         for change in changes {
-            if let ConnectionChange::Open(key, _)
-            | ConnectionChange::Ecmp(key, EcmpChange::Acquire { .. }) = change
+            if let ConnectionChange::Ecmp(key, EcmpChange::Acquire { .. }) = change
                 && self.node.engine.refuse(*key).await.is_err()
             {
                 return;
@@ -252,16 +254,14 @@ impl Replicator {
     }
 }
 
-/// Appends events to `batch` for as long as no client waits for it, but at most for
-/// [`CLOSE_DELAY`]. A new client's records are followed by that of its connection.
-async fn await_urgent(events: &mut SyncEvents, batch: &mut Vec<SyncEvent>) {
+/// Appends events to `batch` for as long as it only ends connections, but at most for
+/// [`CLOSE_DELAY`].
+async fn await_urgent(events: &mut Events, batch: &mut Vec<SyncEvent>) {
     let (deadline, mut waited) = (Instant::now() + CLOSE_DELAY, 0);
     let can_wait = |event: &SyncEvent| {
-        use ConnectionChange::{ClientServer, Close, Stick, Update};
-        matches!(
-            event,
-            SyncEvent::Record(_, Close(_) | Stick(..) | ClientServer(_, Some(_)))
-        ) || matches!(event, SyncEvent::Record(_, Update(_, it)) if it.phase != Phase::Active)
+        use ConnectionChange::{Close, Update};
+        matches!(event, SyncEvent::Record(_, Close(_)))
+            || matches!(event, SyncEvent::Record(_, Update(_, it)) if it.phase != Phase::Active)
     };
     while batch.len() < BATCH_CHANGES_MAX && batch[waited..].iter().all(can_wait) {
         waited = batch.len();
@@ -288,27 +288,6 @@ fn take_stale(batch: &mut Vec<SyncEvent>, current: Option<Epoch>) -> Vec<Connect
     stale
 }
 
-/// Returns the number of clients that wait for `batch`, or 0 if it is full and so gains nothing
-/// from a [`pause`].
-fn count_clients(batch: &[SyncEvent]) -> usize {
-    match batch.len() < BATCH_CHANGES_MAX {
-        true => batch.iter().filter(|event| event.is_open()).count(),
-        false => 0,
-    }
-}
-
-/// Delays the next entry by 1 ms for every three `clients` of the last one. A lone client is never
-/// delayed, and a crowd shares fewer entries.
-///
-/// The pause ends once as many new connections have arrived. A pool of clients opens its next
-/// connections only after the last ones, so no further one would come.
-async fn pause(events: &mut SyncEvents, clients: usize) {
-    let longest = Duration::from_millis(clients as u64 / 3).min(PAUSE_MAX);
-    if !longest.is_zero() {
-        let _either_ends_it = timeout(longest, events.wait_for_opens(clients)).await;
-    }
-}
-
 /// Builds one command from each service's latest request in `epoch`. Returns `None` if there is no
 /// such request.
 fn hash_commit(epoch: Epoch, requests: &[HashCommitRequest]) -> Option<Control> {
@@ -333,52 +312,16 @@ mod tests {
         }
     }
 
-    fn batch(opens: u16, closes: u16) -> Vec<SyncEvent> {
-        let opens = (0..opens).map(|it| ConnectionChange::Open(key(it), ServerId(1).into()));
-        let closes = (0..closes).map(|it| ConnectionChange::Close(key(it)));
-        Vec::from_iter(
-            opens
-                .chain(closes)
-                .map(|it| SyncEvent::Record(Epoch(1), it)),
-        )
-    }
-
-    /// Returns the pause in milliseconds after the entry `last`, if `next` arrives after 1 ms.
-    async fn time_pause(last: &[SyncEvent], next: Vec<SyncEvent>) -> u128 {
-        let ((sender, mut events), start) = (dataplane::event_queue(64), Instant::now());
-        tokio::spawn(async move {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            assert!(next.into_iter().all(|event| sender.send(event)));
-        });
-        pause(&mut events, count_clients(last)).await;
-        start.elapsed().as_millis()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_an_entry_for_several_clients_is_followed_by_a_pause() {
-        let cases = [(1, 0), (2, 500), (3, 0), (500, 500), (1024, 1024)];
-        for ((opens, closes), ms) in cases.into_iter().zip([0, 0, 1, 3, 0]) {
-            let found = time_pause(&batch(opens, closes), Vec::new()).await;
-            assert_eq!(found, ms, "{opens} opens and {closes} closes");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_pause_ends_once_as_many_clients_wait_again() {
-        assert_eq!(time_pause(&batch(32, 0), batch(32, 0)).await, 1);
-        assert_eq!(time_pause(&batch(32, 0), batch(31, 32)).await, 3);
-    }
-
     #[tokio::test(start_paused = true)]
     async fn close_records_wait_for_an_open_record_but_not_for_ever() {
-        let (sender, mut events) = dataplane::event_queue(8);
+        let (sender, mut events) = mpsc::channel(8);
         let close = SyncEvent::Record(Epoch(1), ConnectionChange::Close(key(1)));
         let (start, mut batch) = (Instant::now(), vec![close]);
-        assert!(sender.send(close));
+        sender.try_send(close).unwrap();
         await_urgent(&mut events, &mut batch).await;
         assert_eq!((batch.len(), start.elapsed()), (2, CLOSE_DELAY));
         let open = ConnectionChange::Open(key(2), ServerId(1).into());
-        assert!(sender.send(SyncEvent::Record(Epoch(1), open)));
+        sender.try_send(SyncEvent::Record(Epoch(1), open)).unwrap();
         await_urgent(&mut events, &mut batch).await;
         assert_eq!((batch.len(), start.elapsed()), (3, CLOSE_DELAY));
     }

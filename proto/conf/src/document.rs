@@ -191,6 +191,9 @@ impl Document {
             if entry_of(like, pool).is_some_and(|it| it.is_backup) {
                 line = format!("{line} {BACKUP}");
             }
+            let offered = entry_of(like, pool).into_iter().flat_map(|it| &it.offers);
+            let limit = offered.filter_map(|it| it.max_connections).min();
+            line.extend(limit.map(|it| format!(" max-connections={it}")));
             let anchor = self.pool_lines(at, |_| true).max_by_key(|it| it.start);
             insertions.push(match anchor {
                 Some(anchor) => self.after(&anchor, "", &line),

@@ -172,7 +172,9 @@ impl Directive {
             Self::Server => {
                 "Server <name> <host-or-ip> direct|tunnel|nat [port=<port>] [source=<address>] [noping]"
             }
-            Self::AddServer => "AddServer <server> <service>[/<weight>] ... [backup]",
+            Self::AddServer => {
+                "AddServer <server> <service>[/<weight>] ... [backup] [max-connections=<n>]"
+            }
             Self::CheckServerFrequency => "CheckServerFrequency <duration>",
             Self::CheckServerTimeout => "CheckServerTimeout <duration>",
             Self::CheckPortFrequency => "CheckPortFrequency <duration>",
@@ -314,7 +316,7 @@ pub fn options() -> impl Iterator<Item = &'static str> {
         .chain(SERVICE_OPTIONS)
         .chain(SERVER_OPTIONS)
         .chain(POOL_OPTIONS)
-        .chain(&[BACKUP])
+        .chain(&[BACKUP, MAX_CONNECTIONS])
         .chain(ATM_OPTIONS)
         .chain(TRACK_OPTIONS)
         .chain(TRACK_KINDS.iter().flat_map(|(_, options)| *options))
@@ -377,6 +379,8 @@ pub(super) const CHECK_OPTIONS: &[&str] = &[
 ];
 /// The flag of an `AddServer` line.
 pub(super) const BACKUP: &str = "backup";
+/// The option of an `AddServer` line.
+pub(super) const MAX_CONNECTIONS: &str = "max-connections=";
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];
 pub(super) const SERVER_OPTIONS: &[&str] = &["port=", "source=", "noping"];
 pub(super) const ATM_OPTIONS: &[&str] = &["witness", "name="];

@@ -14,6 +14,9 @@ impl Config {
             uses.extend(own.map(|what| format!("{what} of service {}", service.name)));
         }
         let added = self.server_pools.iter().flat_map(|pool| &pool.servers);
+        let mut limited = added.clone();
+        let limited = limited.find(|it| it.offers.iter().any(|it| it.max_connections.is_some()));
+        uses.extend(limited.map(|it| format!("`max-connections=` of server {}", it.server)));
         let backups = added.filter(|it| it.is_backup);
         uses.extend(backups.map(|it| format!("`backup` of server {}", it.server)));
         uses

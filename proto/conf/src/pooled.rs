@@ -151,6 +151,7 @@ impl Config {
                 let offers = checks.keys().map(|service| Offer {
                     service: (*service).clone(),
                     weight,
+                    max_connections: None,
                 });
                 AddServer {
                     server,

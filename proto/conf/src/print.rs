@@ -354,15 +354,22 @@ fn write_server_pool(text: &mut String, pool: &ServerPool) -> fmt::Result {
     write!(text, "ServerPool {}", pool.name)?;
     write_thresholds(text, pool)?;
     for added in &pool.servers {
-        let mut line = String::new();
-        let flag = if added.is_backup { " backup" } else { "" };
+        let (mut line, mut flag) = (String::new(), String::new());
         for offer in &added.offers {
+            let mut own = String::from(if added.is_backup { " backup" } else { "" });
+            own.extend(
+                offer
+                    .max_connections
+                    .map(|it| format!(" max-connections={it}")),
+            );
             let word = format!(" {}/{}", offer.service, offer.weight);
             // Wrap at the line limit. The parser merges `AddServer` lines for the same server.
-            if line.len() + word.len() + flag.len() > LINE_BYTES_MAX {
+            let is_full = line.len() + word.len() + flag.len() > LINE_BYTES_MAX;
+            if !line.is_empty() && (is_full || own != flag) {
                 writeln!(text, "{line}{flag}")?;
                 line.clear();
             }
+            flag = own;
             if line.is_empty() {
                 write!(line, "  AddServer {}", added.server)?;
             }

@@ -737,6 +737,8 @@ pub struct Offer {
     pub service: String,
     /// The server's relative share of new connections. A server with weight 0 gets none.
     pub weight: u16,
+    /// `max-connections=`: the live connections at which the server gets no new ones.
+    pub max_connections: Option<u32>,
 }
 
 /// A line of the form `AddServer <server> <service>/<weight> ... [backup]`.

@@ -30,8 +30,7 @@ pub struct HashedServer {
     /// The server's effective weight, at least 1.
     pub weight: u16,
     /// False if the next active ATM would need a record to translate the server's replies. Such a
-    /// server still has slots in the Maglev table, but its connections are always held until their
-    /// records are committed.
+    /// server still has slots in the Maglev table, but its connections always get notes.
     pub is_hashable: bool,
     /// The same for all servers of a set. Another rule thus makes another set, which must be
     /// committed.
@@ -47,6 +46,7 @@ pub enum HashRule {
     /// By a hash of the client's address.
     Address,
     /// In [`State::client_servers`](crate::state::State::client_servers), by the masked address.
+    /// Only format level 2 makes such sets.
     Client(ClientMask),
 }
 
@@ -57,7 +57,7 @@ impl HashRule {
         set.first().map_or_else(Self::default, |it| it.rule)
     }
 
-    /// Returns `None` if the service records all of its connections, or does not wait for any.
+    /// Returns `None` if the service notes all of its connections, or does not wait for any.
     fn for_service(service: &Service, sticky: Option<&StickyRule>, level: Level) -> Option<Self> {
         if service.replication != Replication::Quorum
             || service.per_packet
@@ -66,9 +66,9 @@ impl HashRule {
             return None;
         }
         let rule = match (sticky, service.scheduler) {
+            (Some(_), _) if level >= Level::THIRD => return None,
             // After its client has moved, a new flow could not be told from an unrecorded old one.
             (Some(_), _) if service.protocol == Protocol::Udp => return None,
-            // Only records then decide where a group's client goes (ADR-0064).
             (Some(sticky), _) if sticky.is_shared() => return None,
             (Some(sticky), _) => Self::Client(sticky.mask),
             (None, Scheduler::Sh) => Self::Address,
@@ -159,6 +159,9 @@ type ServiceSet = (VirtualServiceId, SharedList<HashedServer>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HashingTable {
     pub(crate) services: BTreeMap<VirtualServiceId, Hashing>,
+    /// The servers that have left each service and may have noted connections, with the version
+    /// that added the last of them.
+    pub(crate) retired: BTreeMap<VirtualServiceId, (u32, SharedList<HashedServer>)>,
     /// The most recently assigned version.
     pub(crate) last_version: u32,
 }
@@ -202,6 +205,11 @@ impl HashingTable {
         }
     }
 
+    /// Makes every ATM with a lease confirm the table again; see `State::may_share`.
+    pub(crate) fn advance_version(&mut self) {
+        advance(&mut self.last_version);
+    }
+
     /// Advances the versions of the services that match `is_affected`, so that every ATM with a
     /// lease must confirm them again.
     pub(crate) fn advance_versions(&mut self, is_affected: impl Fn(VirtualServiceId) -> bool) {
@@ -231,12 +239,17 @@ impl HashingTable {
             .iter()
             .filter(|(_, it)| it.configured && !it.former_ports.is_empty());
         for (id, former) in formers {
-            if after.iter().any(|new| takes_from(former, new))
-                && let Some(hashing) = self.services.get_mut(id)
-            {
-                hashing.watched = hashing.current.iter().map(|it| it.server).collect();
-                hashing.version = advance(&mut self.last_version);
+            if after.iter().any(|new| takes_from(former, new)) {
+                self.watch_all(*id);
             }
+        }
+    }
+
+    /// Lets no new connection of a service go by hash until the next `CommitHashTable`.
+    pub(crate) fn watch_all(&mut self, service: VirtualServiceId) {
+        if let Some(hashing) = self.services.get_mut(&service) {
+            hashing.watched = hashing.current.iter().map(|it| it.server).collect();
+            hashing.version = advance(&mut self.last_version);
         }
     }
 
@@ -396,7 +409,8 @@ impl HashingTable {
         };
         let (mut shared, mut wanted) = (BTreeMap::<_, PerList<_, _>>::new(), Vec::new());
         for (id, service, Rotation { share, .. }) in availability.rotations() {
-            let Some(group) = catalog.server_group(id) else {
+            // A connection that goes to its hashed server could pass that server's limit.
+            let Some(group) = catalog.server_group(id).filter(|it| it.limits.is_empty()) else {
                 continue;
             };
             let (settings, sticky) = (catalog.settings(id), catalog.sticky_rules.get(id));
@@ -479,12 +493,15 @@ impl<'a> Usage<'a> {
         self.connections.counts().keys().copied().chain(hashing)
     }
 
-    /// Returns the `current` sets on which a live connection may depend.
+    /// Returns the sets at whose servers a live connection may have no record: the `current` ones,
+    /// and those of the servers that have just left a service.
     pub fn hashed_servers_in_use(
         self,
     ) -> impl Iterator<Item = (VirtualServiceId, &'a SharedList<HashedServer>)> {
         let services = self.hashing.into_iter().flat_map(|it| &it.services);
-        services.map(|(id, hashing)| (*id, &hashing.current))
+        let retired = self.hashing.into_iter().flat_map(|it| &it.retired);
+        let retired = retired.map(|(id, (_, set))| (*id, set));
+        services.map(|(id, it)| (*id, &it.current)).chain(retired)
     }
 
     /// Returns the servers that [`in_use`](Self::in_use) pairs with one service.
@@ -496,7 +513,9 @@ impl<'a> Usage<'a> {
         let recorded = self.connections.counts().range(own).map(|(key, _)| key.1);
         let hashing = self.hashing.and_then(|it| it.services.get(&service));
         let hashing = hashing.into_iter().flat_map(|it| &it.current);
-        recorded.chain(hashing.map(|it| it.server))
+        let retired = self.hashing.and_then(|it| it.retired.get(&service));
+        let unrecorded = hashing.chain(retired.into_iter().flat_map(|it| &it.1));
+        recorded.chain(unrecorded.map(|it| it.server))
     }
 
     pub(crate) fn is_service_in_use(self, service: VirtualServiceId) -> bool {

@@ -15,7 +15,7 @@ impl Level {
     pub const FIRST: Self = Self(1);
     /// Adds the phases of connections, `timeout=`, and hashing for `sh` and `sticky`.
     pub const SECOND: Self = Self(2);
-    /// Adds deeper checks, backup servers, sticky groups, deadlines of drains, and canaries.
+    /// Adds notes, deeper checks, backup servers, sticky groups, deadlines of drains, and canaries.
     pub const THIRD: Self = Self(3);
 
     /// Returns the newest level that this build can read and write.

@@ -19,6 +19,7 @@ pub mod health;
 pub mod ids;
 pub mod lease;
 pub mod level;
+pub mod notes;
 pub mod planted;
 mod response;
 pub mod server;

@@ -130,16 +130,8 @@ pub enum Bug {
     RevivalNotReplicated,
     /// A SYN is forwarded although its record says that the connection has closed.
     ReuseNotRecorded,
-    /// A sticky client's first packet goes to its hashed server before its binding is committed.
-    HashedBeforeBinding,
     /// The record of an old connection binds its client to the server that it has left.
     LateRecordBinds,
-    /// A client's stored server is removed although an unrecorded connection relies on it.
-    UsedClientRemoved,
-    /// A client's stored server is removed although it may have unsynced connections.
-    UnsyncedClientRemoved,
-    /// A new connection relies on a client's stored server whose removal is in flight.
-    RemovedClientUsed,
     /// The engine ignores that the kernel has opened connections without a report.
     UnreportedForgotten,
     /// A flooded service may queue any number of records ahead of the other services'.
@@ -178,10 +170,24 @@ pub enum Bug {
     FaultNeverCleared,
     /// The status does not count an unreachable ATM as a problem.
     UnreachableIgnored,
+    /// A successor collects the notes while its predecessor's lease may still be valid.
+    EarlyCollection,
+    /// A voter that has restarted and lost its notes counts in a collection.
+    RestartedVoterCounts,
+    /// A voter counts in a collection although other voters may have confirmed notes.
+    FormerVotersCount,
+    /// A connection goes by hash although the voters may have an older note of its key.
+    HashedDespiteNote,
+    /// A first packet is forwarded before a majority has its note.
+    NoteNotAwaited,
+    /// A successor believes notes that a later checkpoint has made void.
+    MarkIgnored,
+    /// A removed server is dropped from the state although it has noted connections.
+    NotedServerDropped,
 }
 
 impl Bug {
-    pub const ALL: [Self; 77] = [
+    pub const ALL: [Self; 80] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -236,11 +242,7 @@ impl Bug {
         Self::UpdatesNotHandedOver,
         Self::RevivalNotReplicated,
         Self::ReuseNotRecorded,
-        Self::HashedBeforeBinding,
         Self::LateRecordBinds,
-        Self::UsedClientRemoved,
-        Self::UnsyncedClientRemoved,
-        Self::RemovedClientUsed,
         Self::UnreportedForgotten,
         Self::FloodFillsLog,
         Self::PartialListBelieved,
@@ -259,6 +261,13 @@ impl Bug {
         Self::StatusAlwaysOk,
         Self::FaultNeverCleared,
         Self::UnreachableIgnored,
+        Self::EarlyCollection,
+        Self::RestartedVoterCounts,
+        Self::FormerVotersCount,
+        Self::HashedDespiteNote,
+        Self::NoteNotAwaited,
+        Self::MarkIgnored,
+        Self::NotedServerDropped,
     ];
 
     /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
@@ -319,11 +328,7 @@ impl Bug {
             Self::UpdatesNotHandedOver => "updates-not-handed-over",
             Self::RevivalNotReplicated => "revival-not-replicated",
             Self::ReuseNotRecorded => "reuse-not-recorded",
-            Self::HashedBeforeBinding => "hashed-before-binding",
             Self::LateRecordBinds => "late-record-binds",
-            Self::UsedClientRemoved => "used-client-removed",
-            Self::UnsyncedClientRemoved => "unsynced-client-removed",
-            Self::RemovedClientUsed => "removed-client-used",
             Self::UnreportedForgotten => "unreported-forgotten",
             Self::FloodFillsLog => "flood-fills-log",
             Self::PartialListBelieved => "partial-list-believed",
@@ -342,6 +347,13 @@ impl Bug {
             Self::StatusAlwaysOk => "status-always-ok",
             Self::FaultNeverCleared => "fault-never-cleared",
             Self::UnreachableIgnored => "unreachable-ignored",
+            Self::EarlyCollection => "early-collection",
+            Self::RestartedVoterCounts => "restarted-voter-counts",
+            Self::FormerVotersCount => "former-voters-count",
+            Self::HashedDespiteNote => "hashed-despite-note",
+            Self::NoteNotAwaited => "note-not-awaited",
+            Self::MarkIgnored => "mark-ignored",
+            Self::NotedServerDropped => "noted-server-dropped",
         }
     }
 }

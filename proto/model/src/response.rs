@@ -66,8 +66,12 @@ impl Response {
     }
 
     /// Returns whether the forwarding table must be compiled again.
-    pub const fn changes_forwarding(&self) -> bool {
+    pub fn changes_forwarding(&self) -> bool {
         match self {
+            Self::Connections { accepted, .. } => {
+                let mut changes = accepted.iter();
+                changes.any(|it| matches!(it, ConnectionChange::Settle(..)))
+            }
             // A registration may change a member's interface addresses.
             Self::Registered
             | Self::EpochBegun { .. }
@@ -79,7 +83,6 @@ impl Response {
             | Self::Changed(false)
             | Self::PartUnchanged(_)
             | Self::Noted(_)
-            | Self::Connections { .. }
             | Self::Refused(_) => false,
         }
     }

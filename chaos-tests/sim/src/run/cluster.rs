@@ -68,13 +68,20 @@ impl Cluster {
     /// Returns true if the connections that `atm` accepts are not replicated to any other ATM.
     pub(super) fn has_no_backup(&self, atm: usize) -> bool {
         let atm = &self.atms[atm];
-        if self.has_had_bad_disk && atm.machine.atm().is_some_and(|it| it.bypasses_log()) {
-            return true;
-        }
+        let now = atm.machine.clock.at(Duration::from_millis(self.now_ms));
+        let has_notes = atm.machine.atm().is_some_and(|it| it.has_note_quorum(now));
+        let is_alone = atm.is_alone() && !has_notes;
         match self.shape.has_tie_breaker {
-            true => atm.is_alone() || atm.voters().len() < 2,
-            // Only a disk may stop the replication (ADR-0051).
-            false => atm.is_alone() && self.has_had_bad_disk,
+            true => is_alone || atm.voters().len() < 2,
+            // Below format level 3, a disk may stop the replication (ADR-0051).
+            false => {
+                is_alone
+                    && self.has_had_bad_disk
+                    && atm
+                        .machine
+                        .atm()
+                        .is_some_and(|it| it.state(|state, _| state.has_notes()) == Some(false))
+            }
         }
     }
 

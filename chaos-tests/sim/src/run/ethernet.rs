@@ -112,6 +112,7 @@ impl World<'_> {
 
     fn reach_server(&mut self, atm: usize, server: u8, segment: Segment) {
         let now_ms = self.cluster.now_ms;
+        tracing::debug!(now_ms, atm = atm + 1, server, ?segment, "forwarded");
         let method = configuration::server_method(server);
         if method == Method::Tunnel && self.cluster.faults.has(Fault::NoTunnels { atm }) {
             return;

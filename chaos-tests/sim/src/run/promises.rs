@@ -15,7 +15,9 @@
 //! The last two do not hold under [gray](Severity::Gray) faults. The liveness mode judges those.
 
 use model::ids::Epoch;
+use model::notes::Item;
 use model::state::State;
+use node::AtmView;
 
 use super::tables::record;
 use super::{Atm, Cluster, World};
@@ -54,6 +56,8 @@ pub(super) struct Promises {
 struct AtmHistory {
     /// The time since which the ATM has held a lease without interruption.
     active_since: Option<u64>,
+    /// Set from the end of its process until a checkpoint has refilled its notebook.
+    has_forgotten: bool,
     /// The time until which a local fault may stop the ATM from serving.
     disturbed_until: u64,
     /// Whether the tie-breaker has failed and the ATM may not have detected its recovery yet.
@@ -156,7 +160,8 @@ impl Promises {
                 lease.atm != atm && are_running && cluster.faults.are_connected(atm, lease.atm)
             };
             let audible = held.iter().find(is_heard).map(|lease| lease.epoch);
-            let knows_all = cluster.is_pair() && !cluster.has_no_backup(atm);
+            let knows_all =
+                cluster.is_pair() && !cluster.has_no_backup(atm) && !cluster.atms[atm].is_alone();
             let (history, now_ms) = (&mut self.atms[atm], cluster.now_ms);
             let going_on = history.hearing.filter(|(epoch, _)| Some(*epoch) == audible);
             history.hearing = going_on.or(audible.map(|epoch| (epoch, now_ms)));
@@ -242,6 +247,10 @@ impl World<'_> {
     /// Abandons the connections that may be lost, and notes those that have been replicated.
     fn follow_connections(&mut self, held: &[Held]) {
         for atm in 0..self.cluster.atms.len() {
+            let has_mark = |it: AtmView| it.notes().iter().any(|it| matches!(it.0, Item::Mark(..)));
+            let has_forgotten = &mut self.promises.atms[atm].has_forgotten;
+            *has_forgotten =
+                (self.cluster.view(atm)).is_none_or(|it| *has_forgotten && !has_mark(it));
             let Some(view) = self.cluster.view(atm) else {
                 self.connections.abandon(|_, only_at| only_at == Some(atm));
                 continue;
@@ -262,22 +271,30 @@ impl World<'_> {
                 self.connections
                     .abandon(|_, only_at| only_at.is_some_and(is_other));
             }
-            if may_lag
-                && view.is_alone()
-                && self.cluster.shape.has_tie_breaker
-                && !self.cluster.is_pair()
-            {
+            let is_out = |other: &usize| {
+                self.promises.atms[*other].has_forgotten
+                    || !self.cluster.is_running(*other)
+                    || !self.cluster.faults.are_connected(atm, *other)
+            };
+            // P2 covers the loss of a minority, and beyond that only what the disks have.
+            let out = (0..self.cluster.atms.len()).filter(is_out).count();
+            let lacks_notes = out * 2 > self.cluster.atms[atm].voters().len();
+            let has_third_vote = self.cluster.shape.has_tie_breaker && !self.cluster.is_pair();
+            let may_collect = may_lag || self.cluster.shape.needs_node_leases();
+            if (may_collect && lacks_notes) || (may_lag && view.is_alone() && has_third_vote) {
                 view.state_in_use(|state| {
                     self.connections.abandon(|it, _| {
-                        // A reused port's record may belong to the previous connection.
-                        let may_lack = it.reuses_port || record(state, it).is_none();
+                        // A record may belong to the previous connection, or to an earlier SYN.
+                        let may_lack =
+                            it.reuses_port || it.has_retried || record(state, it).is_none();
                         may_lack
                             && self.tables.route(state, it)
                                 != Some(configuration::server(it.server).into())
                     });
                 });
             }
-            if !self.cluster.has_no_backup(atm) && !self.promises.may_overlap() {
+            if !self.cluster.has_no_backup(atm) && !view.is_alone() && !self.promises.may_overlap()
+            {
                 self.connections.share(atm);
             }
         }

@@ -1,8 +1,8 @@
 //! Checks which server each packet reaches, and which server the active ATM's state selects.
 //!
-//! The state maps a connection to the server in its record or, without a record, to its hashed
-//! server (ADR-0032). This must always be the server that received the SYN, because any ATM may
-//! have to take over with that state.
+//! A successor goes by a connection's newest note (ADR-0066), its record, or its hashed server
+//! (ADR-0032). This must always be the server that received the SYN, because any ATM may have to
+//! take over.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,7 +12,8 @@ use model::connections::ConnectionKey;
 use model::connections::sticky::StickyKey;
 use model::ha::ownership::AddressRole;
 use model::hashing::{HashRule, HashedServer, Hashing};
-use model::ids::{ServerId, VirtualServiceId};
+use model::ids::{NodeId, ServerId, VirtualServiceId};
+use model::notes::{Collection, Voters};
 use model::state::State;
 
 use super::{Cluster, World};
@@ -27,9 +28,12 @@ const TABLE_LAG_MS: u64 = 100;
 /// A server set, including the addresses from which its hash table is built.
 type SetKey = Vec<(ServerId, Option<IpAddr>, u16)>;
 
+type Notes = BTreeMap<ConnectionKey, ServerId>;
+
 #[derive(Default)]
 pub(super) struct Tables {
-    /// The number of connections that were unrecorded when their SYN reached the server.
+    /// The number of connections that had neither a note nor a record when their SYN reached the
+    /// server.
     pub(super) hashed: u64,
     /// The number of connections without a record, summed over all takeovers.
     pub(super) unsynced: u64,
@@ -44,6 +48,8 @@ pub(super) struct Tables {
     hashing: BTreeMap<SetKey, HashingTable>,
     /// The last time at which each server may have taken new connections.
     took_ms: BTreeMap<u8, u64>,
+    /// The servers that take new connections by the state of any ATM that forwards, sorted.
+    taking: Vec<u8>,
 }
 
 impl Tables {
@@ -77,15 +83,20 @@ impl Tables {
     /// one does.
     fn find_lost(
         &mut self,
-        state: &State,
+        (state, notes): (&State, &Notes),
         connections: impl Iterator<Item = Acknowledged>,
     ) -> Option<String> {
         let mut connections = connections.take_while(|_| state.node_leases().count() == 0);
         connections.find_map(|connection| {
             let Acknowledged { client, server, .. } = connection;
-            let address = self.route(state, connection);
+            let noted = key(state, connection).and_then(|key| notes.get(&key));
+            let address = match noted {
+                Some(server) => state.servers().get(server).map(|it| it.address),
+                None => self.route(state, connection),
+            };
             (address != Some(configuration::server(server).into())).then(|| {
                 let by = record(state, connection).map_or("hash", |_| "record");
+                let by = noted.map_or(by, |_| "note");
                 format!(
                     "the {by} of {client:?} is {address:?}, but serv{server} acknowledged the \
                      connection"
@@ -123,8 +134,10 @@ impl Tables {
         }
         // A stalled engine or a slow firewall can make the table arbitrarily old.
         let is_stalled = cluster.faults.any(stalls);
+        let takes = |server: &u8| taking.contains(&configuration::server(*server).into());
+        self.taking = (0..SERVERS).filter(takes).collect();
         for server in 0..SERVERS {
-            if is_stalled || taking.contains(&configuration::server(server).into()) {
+            if is_stalled || takes(&server) {
                 self.took_ms.insert(server, cluster.now_ms);
             }
         }
@@ -154,14 +167,15 @@ impl World<'_> {
     pub(super) fn check_packets(&mut self, held: &[Held]) {
         self.abandon_unprotected();
         let new = self.connections.take_new();
+        self.tables
+            .check_rotation(&self.cluster, &mut self.checker, &new);
+        let has_left = |server| self.tables.taking.binary_search(&server).is_err();
         // While two ATMs own the address, each may choose a server for the same connection.
-        if let Some(message) = self.connections.take_broken()
+        if let Some(message) = self.connections.take_broken(has_left)
             && !self.promises.may_overlap()
         {
             self.checker.report(CONNECTIONS, message);
         }
-        self.tables
-            .check_rotation(&self.cluster, &mut self.checker, &new);
         self.check_sticky(&new);
         let ([active], false) = (held, new.is_empty()) else {
             return;
@@ -169,9 +183,12 @@ impl World<'_> {
         let Some(view) = self.cluster.view(active.atm) else {
             return;
         };
+        let notes = notes(&self.cluster);
         let lost = view.state_in_use(|state| {
-            self.tables.hashed += unrecorded(state, new.iter().copied());
-            self.tables.find_lost(state, new.iter().copied())
+            let is_hashed =
+                |it: &Acknowledged| key(state, *it).is_none_or(|it| !notes.contains_key(&it));
+            self.tables.hashed += unrecorded(state, new.iter().copied().filter(is_hashed));
+            self.tables.find_lost((state, &notes), new.iter().copied())
         });
         if let Some(message) = lost.flatten() {
             let message = format!("atm{} is active, and {message}", active.atm + 1);
@@ -219,6 +236,7 @@ impl World<'_> {
             return;
         };
         let (tables, connections) = (&mut self.tables, &self.connections);
+        let notes = notes(&self.cluster);
         let lost = view.state_in_use(|state| {
             if begins {
                 tables.unsynced += unrecorded(state, connections.acknowledged());
@@ -226,7 +244,7 @@ impl World<'_> {
             for host in 0..self.cluster.shape.hosts.len() {
                 hashing(state, host).inspect(|hashing| tables.follow_hashing(host, hashing));
             }
-            tables.find_lost(state, connections.acknowledged())
+            tables.find_lost((state, &notes), connections.acknowledged())
         });
         if let Some(message) = lost.flatten() {
             let message = format!("atm{} is active, and {message}", active + 1);
@@ -254,15 +272,28 @@ impl World<'_> {
     }
 }
 
-/// Returns the server stored in a connection's record.
-pub(super) fn record(state: &State, connection: Acknowledged) -> Option<ServerId> {
-    let key = ConnectionKey {
+/// Returns the server in each connection's newest note, of all ATMs that run.
+fn notes(cluster: &Cluster) -> Notes {
+    let mut collection = Collection::new([].into(), Voters::default());
+    for view in (0..cluster.atms.len()).filter_map(|atm| cluster.view(atm)) {
+        collection.add(NodeId(0), view.notes());
+    }
+    let notes = collection.finish().0.into_iter();
+    notes.map(|it| (it.key, it.binding.server)).collect()
+}
+
+fn key(state: &State, connection: Acknowledged) -> Option<ConnectionKey> {
+    Some(ConnectionKey {
         client: connection.client.0.into(),
         port: connection.client.1,
         service: service(state, connection.host)?,
         vip_port: configuration::port(connection.host),
-    };
-    Some(state.connections().get(&key)?.server)
+    })
+}
+
+/// Returns the server stored in a connection's record.
+pub(super) fn record(state: &State, connection: Acknowledged) -> Option<ServerId> {
+    Some(state.connections().get(&key(state, connection)?)?.server)
 }
 
 fn unrecorded(state: &State, connections: impl Iterator<Item = Acknowledged>) -> u64 {

@@ -231,11 +231,14 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::PartialListBelieved
         | Bug::FloodFillsLog
         | Bug::UnreportedForgotten
-        | Bug::RemovedClientUsed
-        | Bug::UnsyncedClientRemoved
-        | Bug::UsedClientRemoved
         | Bug::LateRecordBinds
-        | Bug::HashedBeforeBinding
+        | Bug::EarlyCollection
+        | Bug::RestartedVoterCounts
+        | Bug::FormerVotersCount
+        | Bug::HashedDespiteNote
+        | Bug::NoteNotAwaited
+        | Bug::MarkIgnored
+        | Bug::NotedServerDropped
         | Bug::PhaseNotInherited
         | Bug::OldRecordsCounted
         | Bug::UpdatesNotHandedOver

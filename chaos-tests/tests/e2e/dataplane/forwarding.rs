@@ -45,7 +45,7 @@ fn dropping_the_last_handle_stops_a_busy_engine() {
     });
     drop(handle);
     // The engine closes the event channel when it stops.
-    let event = block_on(async { tokio::time::timeout(LIMIT, events.recv()).await });
+    let event = block_on(async { tokio::time::timeout(LIMIT, events.records.recv()).await });
     assert_eq!(event, Ok(None));
 }
 

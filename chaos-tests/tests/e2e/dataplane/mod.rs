@@ -81,7 +81,7 @@ impl Router {
         block_on(handle.barrier()).unwrap();
         let replicator = handle.clone();
         let replicate = async move {
-            while let Some(event) = events.recv().await {
+            while let Some(event) = events.records.recv().await {
                 let change = match event {
                     SyncEvent::Record(_, change) => change,
                     SyncEvent::CommitHashTable(..)

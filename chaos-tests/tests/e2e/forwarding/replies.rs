@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{SETTLE_MAX, eventually};
+use chaos_tests::cluster::eventually;
 
 use crate::common::{tests, wait};
 use crate::fixture::{Spec, TestCluster, start};
@@ -114,8 +114,9 @@ fn a_backup_without_a_route_to_the_clients_is_reported() {
     let (active, backup) = cluster.active_and_backup();
     cluster.exec_line(&backup, "ip route del default");
     let notice = format!("{} has no route to some clients", cluster.name_of(&backup));
+    // A backup hears only of the connections that last.
+    let _lines = cluster.lines(1);
     wait("status names the backup", || {
-        let _lines = cluster.lines(1).finish(SETTLE_MAX);
         let checked = cluster.atmctl(&active, &["status", "--check"]);
         checked.code != Some(0) && format!("{checked:?}").contains(&notice)
     });

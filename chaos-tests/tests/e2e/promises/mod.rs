@@ -10,6 +10,7 @@ mod p01_planted_bug;
 mod p01_two_groups;
 mod p02_busy_cluster;
 mod p02_hashing;
+mod p02_notes;
 mod p03_catch_up_first;
 mod p04_same_state;
 mod p05_every_packet_is_counted;

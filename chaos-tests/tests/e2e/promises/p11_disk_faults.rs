@@ -124,7 +124,11 @@ fn new_connections_are_served_while_no_disk_works_and_are_recorded_afterwards() 
     let lines = faults.map(|fault| {
         let ongoing = cluster.begin(fault, Target::AllAtms);
         let lines = cluster.flowing_lines(6);
-        cluster.wait_for_verdict(&active, 1, "would lose the new connections");
+        let is_alone = |text: &str| text.contains("serves alone");
+        let said = cluster.wait_for_check(&active, "the stall", |code, text| {
+            code == 1 && is_alone(text)
+        });
+        assert!(!said.contains("would lose"), "{said}");
         ongoing.end();
         cluster.until("the merge", |it| !it.alone);
         lines
@@ -185,7 +189,7 @@ fn a_former_leader_whose_disk_hangs_names_its_successor() {
 }
 
 #[test]
-fn a_service_can_choose_to_wait_for_the_disks() {
+fn a_service_with_on_stall_wait_waits_for_a_majority_and_for_no_disk() {
     let spec = Spec::healthy(3, 3)
         .scheduler(conf::Scheduler::Wrr)
         .faulty_disks();
@@ -196,17 +200,13 @@ fn a_service_can_choose_to_wait_for_the_disks() {
     }));
     let (lines, (active, _)) = (cluster.flowing_lines(3), cluster.active());
     let ongoing = cluster.begin(Fault::HUNG_DISK, Target::AllAtms);
-    let patience = std::time::Duration::from_millis(3500);
-    assert!(
-        cluster
-            .connect(cluster.target(), LINES_PORT, patience)
-            .is_err()
-    );
     cluster.wait_until_alone(&active);
+    let meanwhile = cluster.flowing_lines(3);
     ongoing.end();
     cluster.until("the merge", |it| !it.alone);
-    cluster.flowing_lines(3);
+    cluster.fail_over(Fault::KILL);
     cluster.assert_survived(lines);
+    cluster.assert_survived(meanwhile);
 }
 
 /// Each sync takes four times the lease duration.

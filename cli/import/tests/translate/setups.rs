@@ -426,7 +426,7 @@ fn ldirectord_judges_the_text_of_a_page() {
          expect-body=\"all #1\" check=server\n",
         "AddServer rs-10.2.0.11 tcp-80/10\n  AddServer rs-10.2.0.12 tcp-80/10\n",
         "CheckPortFrequency 2s",
-        "tcp:993 imap tls=implicit check=server on-down=reset\n",
+        "tcp:993 imap scheduler=wrr tls=implicit check=server on-down=reset\n",
         "ServerPool tcp-993 fall=3",
         "fd00::11 tunnel",
         "TODO: Changed: there is no such scheduler",

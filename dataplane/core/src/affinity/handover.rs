@@ -1,4 +1,4 @@
-//! Lists the unrecorded connections that a successor needs, when this ATM has stopped forwarding on
+//! Lists the hashed connections that a successor needs, when this ATM has stopped forwarding on
 //! purpose (ADR-0032).
 //!
 //! Invariant: an account describes this ATM's latest time as the owner of its service, and was made
@@ -14,10 +14,8 @@ use model::connections::phase::{Phase, Update};
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
 
-use super::recorder::has_bypassed_log;
 use crate::conntrack::Connections;
 use crate::table::services::CompiledService;
-use crate::tracker::context::Context;
 
 /// The accounts of some services.
 #[derive(Debug, Default)]
@@ -65,15 +63,18 @@ impl Accounts {
         let mut left: u32 = added.keys().map(|id| unrecorded.count(*id)).sum();
         let mut ids = connections.ids();
         while left > 0
-            && let Some(id) = ids.find(|id| connections[*id].is_unrecorded())
+            && let Some(id) = ids.find(|id| connections[*id].is_hashed())
         {
             let entry = &connections[id];
             let Some(account) = added.get_mut(&entry.flow.service()) else {
                 continue;
             };
             left -= 1;
+            if entry.is_leaving() {
+                continue;
+            }
             account.half_open += usize::from(entry.is_half_open());
-            if !unrecorded.is_unfinished(id, entry) {
+            if !connections.is_unfinished(id) {
                 let is_listed = account.is_udp && account.exchanges.len() <= BATCH_CHANGES_MAX;
                 // An exchange needs its update, or the successor would take it for a whole flow.
                 match connections.first_update(id, now).filter(|_| is_listed) {
@@ -87,28 +88,6 @@ impl Accounts {
         }
         added.retain(|_, it| connections.counts().may_hand_over(it.half_open));
         self.services.append(&mut added);
-    }
-
-    /// Adds the connections that have bypassed the log (ADR-0051) to the accounts of the `moved`
-    /// services. The log refuses their records by now.
-    pub(crate) fn add_bypassed(
-        &mut self,
-        cx: &Context<'_>,
-        moved: &BTreeSet<VirtualServiceId>,
-        now: Instant,
-    ) {
-        let connections = &cx.flows.connections;
-        for id in connections.ids() {
-            let entry = &connections[id];
-            if has_bypassed_log(&cx.routing.table, entry)
-                && moved.contains(&entry.flow.service())
-                && let Some(account) = self.services.get_mut(&entry.flow.service())
-                && account.records.len() <= BATCH_CHANGES_MAX
-            {
-                account.records.push((entry.flow.key(), entry.binding));
-                self.updates.extend(connections.first_update(id, now));
-            }
-        }
     }
 
     pub(crate) fn remove(&mut self, service: VirtualServiceId) {

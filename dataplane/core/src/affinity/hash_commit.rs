@@ -1,5 +1,5 @@
-//! The active ATM's background work for hashing (ADR-0032). It records long-lived connections, and
-//! requests `CommitHashTable` once no unrecorded connection depends on a service's `current` set.
+//! The owner's background work for hashing (ADR-0032). It requests `CommitHashTable` once no
+//! unrecorded connection depends on a service's `current` set.
 
 use std::time::Duration;
 
@@ -10,18 +10,11 @@ use model::planted::{self, Bug};
 
 use super::exclusive::Exclusive;
 use crate::Sink;
-use crate::conntrack::{Connections, SyncEvent};
+use crate::conntrack::Connections;
 use crate::gate::TxPermit;
 use crate::table::hashing::{HashCommit, ServiceHashing};
 use crate::tracker::context::Context;
 
-/// The time between two passes over the long-lived connections. The records of one pass share a
-/// log entry, and so a page on each disk.
-const RECORD_INTERVAL: Duration = Duration::from_secs(2);
-/// The same while a whole slice of them is waiting, so that the rest fits into a handover.
-const BUSY_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of long-lived connections examined per call, which takes about 100 µs.
-const RECORD_SLICE: usize = 512;
 /// The interval at which a blocked scan or a request to the log is retried.
 const HASH_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of entries that a scan examines per call, which takes about 100 µs.
@@ -30,17 +23,12 @@ const SCAN_SLICE: usize = 1024;
 /// The progress of the background work.
 #[derive(Debug)]
 pub(super) struct HashCommitter {
-    last_pass: Instant,
-    /// The ID at which the current pass over the long-lived connections continues.
-    record_from: u32,
     next_hash_commit: Option<Instant>,
 }
 
 impl HashCommitter {
     pub(super) const fn new() -> Self {
         Self {
-            last_pass: Instant::BOOT,
-            record_from: 0,
             next_hash_commit: None,
         }
     }
@@ -58,21 +46,11 @@ impl HashCommitter {
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) is due, assuming that this ATM holds
     /// the lease.
-    pub(super) fn poll_timeout(
-        &self,
-        connections: &Connections,
-        exclusive: &Exclusive,
-    ) -> Option<Instant> {
-        let long_lived = connections.counts().unrecorded.long_lived_from(0);
-        [
-            long_lived.map(|_| self.next_pass(connections)),
-            self.next_hash_commit,
-            exclusive.next_marking,
-            exclusive.in_doubt.poll_timeout(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+    pub(super) fn poll_timeout(&self, exclusive: &Exclusive) -> Option<Instant> {
+        self.next_hash_commit
+            .into_iter()
+            .chain(exclusive.next_marking)
+            .min()
     }
 
     /// Does a bounded part of the background work that is due.
@@ -83,17 +61,16 @@ impl HashCommitter {
         now: Instant,
         out: &mut impl Sink,
     ) {
-        let due = self.poll_timeout(&cx.flows.connections, exclusive);
+        let due = self.poll_timeout(exclusive);
         if cx.gate.lease().is_none() || due.is_none_or(|due| now < due) {
             return;
         }
         let Ok(mut permit) = cx.gate.permit(now, out) else {
             // The lease has expired, but may be renewed.
-            let later = now + BUSY_INTERVAL;
-            self.last_pass = now;
+            let later = now + HASH_COMMIT_INTERVAL / 4;
             self.next_hash_commit = self.next_hash_commit.map(|due| due.max(later));
             exclusive.next_marking = exclusive.next_marking.map(|due| due.max(later));
-            return exclusive.in_doubt.postpone(now);
+            return;
         };
         if exclusive.next_marking.take_if(|due| *due <= now).is_some() {
             let services = cx.routing.table.services().iter();
@@ -102,14 +79,7 @@ impl HashCommitter {
                 exclusive.next_marking = Some(now + HASH_COMMIT_INTERVAL);
             }
         }
-        if self.next_pass(&cx.flows.connections) <= now
-            && self.record_some(cx, exclusive, now, &mut permit)
-        {
-            self.last_pass = now;
-            self.record_from = 0;
-        }
         let connections = &cx.flows.connections;
-        exclusive.in_doubt.close_some(connections, now, &mut permit);
         if self.next_hash_commit.is_some_and(|due| due <= now) {
             let mut budget = SCAN_SLICE;
             let services = cx.routing.table.services_mut().iter_mut();
@@ -127,48 +97,6 @@ impl HashCommitter {
             });
             self.next_hash_commit = due.min();
         }
-    }
-
-    fn next_pass(&self, connections: &Connections) -> Instant {
-        let is_busy = self.record_from > 0
-            || connections.counts().unrecorded.long_lived_len() >= RECORD_SLICE;
-        match is_busy {
-            true => self.last_pass + BUSY_INTERVAL,
-            false => self.last_pass + RECORD_INTERVAL,
-        }
-    }
-
-    /// Requests the records of the next slice of long-lived connections. Returns whether the pass
-    /// is over.
-    fn record_some<S: Sink>(
-        &mut self,
-        cx: &mut Context<'_>,
-        exclusive: &Exclusive,
-        now: Instant,
-        permit: &mut TxPermit<'_, S>,
-    ) -> bool {
-        let connections = &mut cx.flows.connections;
-        for _ in 0..RECORD_SLICE {
-            let unrecorded = &connections.counts().unrecorded;
-            let Some(id) = unrecorded.long_lived_from(self.record_from) else {
-                return true;
-            };
-            self.record_from = id + 1;
-            let (flow, binding) = connections[id].owner();
-            if (connections.is_old(id, now) || planted::is(Bug::ShortRecorded))
-                && !planted::is(Bug::LongLivedNotRecorded)
-                && exclusive.in_doubt.has_capacity_for(flow)
-            {
-                if connections.owners().slot(flow.service()).is_some() {
-                    connections.sync(id, SyncEvent::KeptAsHashed);
-                } else if permit.open(flow.key(), binding) {
-                    connections.sync(id, SyncEvent::OpenRequested);
-                } else {
-                    return true;
-                }
-            }
-        }
-        false
     }
 }
 
@@ -265,7 +193,7 @@ fn scan(
     let len = ids.len();
     let depending = ids.position(|id| {
         let entry = &connections[id];
-        entry.is_unrecorded()
+        entry.is_hashed()
             && entry.flow.service() == service
             && !hashing.lasts(entry.flow, entry.binding.server)
     });

@@ -1,7 +1,7 @@
 //! Keeps each connection on its server (P2), with one of two policies: [`Exclusive`] if one ATM
 //! forwards the address, and [`Ecmp`] if several do.
 //!
-//! A policy makes decisions and requests records from the log. `pipeline` sends the packets.
+//! A policy makes decisions, and tells the voters or the log. `pipeline` sends the packets.
 
 pub(crate) mod ecmp;
 pub(crate) mod exclusive;
@@ -10,7 +10,6 @@ mod hash_commit;
 pub(crate) mod recorder;
 pub(crate) mod roles;
 pub(crate) mod schedule;
-mod sweeper;
 
 use conf::Protocol;
 use ecmp::{Ecmp, Intent};
@@ -23,7 +22,6 @@ use model::connections::{Binding, ConnectionChange};
 use model::ids::{ServerId, VirtualServiceId};
 use recorder::Recorder;
 
-use self::sweeper::Sweeper;
 use crate::conntrack::{Connections, ExpiryOwner};
 use crate::flow::Flow;
 use crate::frame::FrameInfo;
@@ -119,7 +117,6 @@ pub(crate) struct Affinity {
     /// The services whose addresses have moved away, until the node asks for their handover.
     pub(crate) moved_away: Accounts,
     hash_committer: HashCommitter,
-    sweeper: Sweeper,
 }
 
 impl Affinity {
@@ -130,7 +127,6 @@ impl Affinity {
             recorder: Recorder::default(),
             moved_away: Accounts::default(),
             hash_committer: HashCommitter::new(),
-            sweeper: Sweeper::default(),
         }
     }
 
@@ -143,7 +139,7 @@ impl Affinity {
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Resolution> {
-        use ConnectionChange::{ClientServer, Close, Open, Stick, Unstick, Update};
+        use ConnectionChange::{ClientServer, Close, Open, Settle, Stick, Unstick, Update};
         let (connections, flow) = (&mut cx.flows.connections, Flow::from_key);
         match (change, connections.owners().of(change.service())) {
             (
@@ -154,7 +150,9 @@ impl Affinity {
                     Some(id) => connections.set_users(id, users),
                     None => ecmp::records::apply_record(cx, flow(&key), (binding, users), now),
                 }
-                return self.exclusive.apply_open(cx, flow(&key), binding, now);
+                return self
+                    .exclusive
+                    .apply_open(cx, (flow(&key), binding), now, out);
             }
             (ConnectionChange::Ecmp(key, change), _) => {
                 if let EcmpChange::Reply {
@@ -174,7 +172,9 @@ impl Affinity {
             }
             (Close(key), ExpiryOwner::Ecmp { .. }) => ecmp::records::apply_end(cx, flow(&key)),
             (Open(key, binding), _) => {
-                return self.exclusive.apply_open(cx, flow(&key), binding, now);
+                return self
+                    .exclusive
+                    .apply_open(cx, (flow(&key), binding), now, out);
             }
             (Close(key), _) => self.exclusive.apply_close(cx, flow(&key), now, out),
             (Update(key, update), _) => {
@@ -186,20 +186,12 @@ impl Affinity {
             (Stick(client, server), _) => connections.sticky_mut().stick(client, server, now),
             (ClientServer(client, hashed_server), _) => {
                 cx.routing.table.set_client_server(client, hashed_server);
-                self.sweeper.begin(now);
             }
             (Unstick(client), _) => {
                 cx.counters.count_event(Event::ClientForgotten);
                 connections.sticky_mut().unstick(client);
-                // The kernel may have opened a connection just as its client expired.
-                if let Some(server) = connections.sticky().server_of(client)
-                    && let Ok(service) = cx.routing.table.service_of(client.service)
-                    && service.hashing.agreed().has_client_servers()
-                    && let Ok(mut permit) = cx.gate.permit(now, out)
-                {
-                    let _best_effort = permit.change_client(Stick(client, server));
-                }
             }
+            (Settle(..), _) => {}
         }
         None
     }
@@ -211,7 +203,7 @@ impl Affinity {
         if !self.ecmp.waits.retry(flow, now)
             && let Some(id) = cx.flows.connections.find(flow)
         {
-            self.exclusive.refuse(cx, id, now);
+            Exclusive::refuse(cx, id);
         }
     }
 
@@ -239,23 +231,16 @@ impl Affinity {
 
     pub(crate) fn begin_hash_commits(&mut self, cx: &Context<'_>, now: Instant) {
         self.recorder.begin(cx, now);
-        let mut services = cx.routing.table.services().iter();
-        if services.any(|it| it.hashing.agreed().has_client_servers()) {
-            self.sweeper.begin(now);
-        }
         self.ecmp.next_watching = cx.routing.table.has_ecmp.then_some(now);
         self.hash_committer.begin(cx, &mut self.exclusive, now);
     }
 
     pub(crate) fn poll_timeout(&self, gate: &Gate, connections: &Connections) -> Option<Instant> {
-        let hash_commit = |_| {
-            self.hash_committer
-                .poll_timeout(connections, &self.exclusive)
-        };
+        let hash_commit = |_| self.hash_committer.poll_timeout(&self.exclusive);
         let timers = [
             connections.poll_timeout(),
             gate.lease().and_then(hash_commit),
-            gate.lease().and(self.sweeper.poll_timeout()),
+            self.exclusive.poll_timeout(connections),
             self.recorder.poll_timeout(),
             self.ecmp.next_watching,
             self.ecmp.waits.poll_timeout(),
@@ -273,12 +258,12 @@ impl Affinity {
     ) {
         let abandon = |connections: &mut Connections, id| self.abandon(connections, id);
         cx.flows.expire(cx.gate, cx.counters, abandon, now, out);
-        let policies = (&self.exclusive, &mut self.ecmp.waits);
-        self.recorder.handle_timeout(cx, policies, now, out);
+        self.recorder
+            .handle_timeout(cx, &mut self.ecmp.waits, now, out);
         hash_commit::watch_avoided(cx, &mut self.ecmp.next_watching, now, out);
         self.hash_committer
             .handle_timeout(cx, &mut self.exclusive, now, out);
-        self.sweeper.handle_timeout(cx, now, out);
+        self.exclusive.handle_timeout(cx, now, out);
         self.ecmp.unmatched.ask(cx, now, out);
     }
 
@@ -286,7 +271,7 @@ impl Affinity {
         if self.ecmp.waits.remove(connections[id].flow) {
             connections.abandon_keeping_record(id);
         } else {
-            self.exclusive.abandon(connections, id);
+            Exclusive::abandon(connections, id);
         }
     }
 }

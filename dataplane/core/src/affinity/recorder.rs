@@ -1,25 +1,26 @@
-//! Records the hashed connections that this ATM knows, when the servers change (ADR-0032,
-//! ADR-0037), and those that have bypassed the log (ADR-0051). Their packets flow meanwhile.
+//! Finds the connections that need a record because the servers have changed: the hashed ones in
+//! remapped slots (ADR-0032, ADR-0037), and the noted ones at removed servers or at an address
+//! that is to be shared (ADR-0066). Their packets flow meanwhile.
 //!
 //! Invariant: once this ATM has confirmed a version of an ECMP service, it has joined a record of
 //! each connection that it knows in a remapped slot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use conf::Replication;
 use model::Instant;
+use model::connections::ConnectionChange;
 use model::connections::ecmp::{EcmpChange, Outcome, Proposal};
 use model::ha::node_leases::is_at_least;
+use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
 use super::ecmp::records::Waits;
-use super::exclusive::Exclusive;
 use crate::Sink;
-use crate::conntrack::{Connection, ECMP_HOLD_MAX, SyncEvent, SyncState};
+use crate::conntrack::{ECMP_HOLD_MAX, SyncEvent, SyncState};
 use crate::flow::Flow;
 use crate::table::hashing::ServiceHashing;
-use crate::table::services::ServiceTable;
+use crate::table::services::CompiledService;
 use crate::tracker::context::Context;
 
 /// The number of entries examined per call, which takes about 100 µs.
@@ -37,8 +38,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Recorder {
     confirmed: Option<u32>,
     had_ecmp: bool,
-    /// Set from a bypass of the log until a later pass finds all of its connections recorded.
-    owes_records: bool,
+    /// Set while an address that is to be shared may have notes. No version counts meanwhile.
+    has_notes: bool,
     /// Set from the log's refusal of an ECMP record until the next pass.
     is_refused: bool,
     pass: Option<Pass>,
@@ -57,15 +58,17 @@ struct Pass {
     has_failed: bool,
     /// Set if a connection of another address still lacked its record.
     has_unrecorded: bool,
-    /// Set if a connection that has bypassed the log may still lack its record.
-    owes_records: bool,
+    /// Set if an address that is to be shared may still have had a note.
+    has_notes: bool,
+    /// The services that had a connection with only a note at a removed server.
+    unsettled: BTreeSet<VirtualServiceId>,
 }
 
 impl Recorder {
     /// Returns the last version of the hash table for which the ECMP connections have their
     /// records.
-    pub(crate) const fn confirmed(&self) -> Option<u32> {
-        self.confirmed
+    pub(crate) fn confirmed(&self) -> Option<u32> {
+        self.confirmed.filter(|_| !self.has_notes)
     }
 
     /// Returns whether this ATM has made its records for the version of an ECMP service's hash
@@ -82,11 +85,6 @@ impl Recorder {
         self.is_refused
     }
 
-    /// Returns whether any connection may have bypassed the log, and still lack its record.
-    pub(super) const fn owes_records(&self) -> bool {
-        self.owes_records
-    }
-
     pub(super) const fn poll_timeout(&self) -> Option<Instant> {
         self.due
     }
@@ -100,9 +98,9 @@ impl Recorder {
             self.abandon_pass(now);
         }
         self.had_ecmp = table.has_ecmp;
-        self.owes_records |= table.roles.bypasses_log;
+        self.has_notes = table.stamp.is_some() && table.services().iter().any(awaits_sharing);
         if let Some(pass) = &mut self.pass {
-            pass.owes_records |= table.roles.bypasses_log;
+            pass.has_notes = true;
         }
         let mut ecmp = table.services().iter().filter(|it| it.hashing.is_ecmp());
         if ecmp.all(|it| self.has_confirmed(&it.hashing)) {
@@ -126,21 +124,21 @@ impl Recorder {
             held.any(|it| unrecorded.count(it.id) > 0 && it.hashing.agreed().is_remapped());
         self.confirmed != Some(table.roles.hashing_version)
             || (cx.gate.lease().is_some()
-                && (is_moving || (self.owes_records && !table.roles.bypasses_log)))
+                && (is_moving || self.has_notes || table.services().iter().any(must_settle)))
     }
 
     /// Takes the next step of a pass, if one is due.
     pub(super) fn handle_timeout(
         &mut self,
         cx: &mut Context<'_>,
-        policies: (&Exclusive, &mut Waits),
+        waits: &mut Waits,
         now: Instant,
         out: &mut impl Sink,
     ) {
         if self.due.take_if(|due| *due <= now).is_none() {
             return;
         }
-        if cx.gate.is_loading {
+        if cx.gate.is_loading || cx.gate.awaits_notes() {
             self.due = Some(now + RETRY_INTERVAL);
             return;
         }
@@ -156,7 +154,8 @@ impl Recorder {
                 next: 0,
                 has_failed: false,
                 has_unrecorded: false,
-                owes_records: cx.routing.table.roles.bypasses_log,
+                has_notes: cx.gate.lease().is_none(),
+                unsettled: BTreeSet::new(),
             }
         });
         // A pass that waits for replies is due only when they are overdue.
@@ -165,7 +164,7 @@ impl Recorder {
         if !self.in_flight.is_empty() && (is_scanned || self.in_flight.len() >= IN_FLIGHT_MAX) {
             return self.abandon_pass(now);
         }
-        self.due = self.scan(&mut pass, cx, policies, now, out);
+        self.due = self.scan(&mut pass, cx, waits, now, out);
         match self.due {
             Some(_) => self.pass = Some(pass),
             None => self.finish(&pass, cx, now, out),
@@ -178,7 +177,7 @@ impl Recorder {
         &mut self,
         pass: &mut Pass,
         cx: &mut Context<'_>,
-        (exclusive, waits): (&Exclusive, &mut Waits),
+        waits: &mut Waits,
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Instant> {
@@ -187,9 +186,19 @@ impl Recorder {
         for id in connections.slice(pass.next, SLICE) {
             let entry = &connections[id];
             let (flow, binding) = entry.owner();
-            let hashing = table.service_of(flow.service()).map(|it| &it.hashing);
-            let mut opens = false;
-            let is_sent = match hashing {
+            let service = table.service_of(flow.service());
+            let is_stranded = |it: &CompiledService| {
+                it.has_retired
+                    && connections.noted.contains(id)
+                    && entry.needs_note()
+                    && it.offering.binary_search(&binding.server).is_err()
+            };
+            let mut opens = service.is_ok_and(is_stranded);
+            pass.unsettled.extend(opens.then_some(flow.service()));
+            if connections.noted.contains(id) && service.is_ok_and(awaits_sharing) {
+                (opens, pass.has_notes) = (true, true);
+            }
+            let is_sent = match service.map(|it| &it.hashing) {
                 Ok(hashing) if hashing.is_ecmp() => {
                     let is_remapped = || {
                         hashing.stable(flow).is_none()
@@ -215,25 +224,17 @@ impl Recorder {
                         is_sent
                     }
                 }
-                Ok(hashing) if hashing.is_held() && entry.is_unrecorded() => {
+                Ok(hashing) if hashing.is_held() && entry.is_hashed() => {
                     let needs_record = !hashing.lasts(flow, binding.server)
                         && !planted::is(Bug::HashCommitBeforeRecords);
                     pass.has_unrecorded |= needs_record;
-                    opens = needs_record
-                        && entry.record == SyncState::Hashed
-                        && exclusive.in_doubt.has_capacity_for(flow)
-                        && !planted::is(Bug::LongLivedNotRecorded);
-                    true
-                }
-                Ok(_) if self.owes_records && has_bypassed_log(table, entry) => {
-                    (pass.owes_records, opens) = (true, entry.record == SyncState::Local);
+                    opens |= needs_record;
                     true
                 }
                 Ok(_) | Err(_) => true,
             };
-            let permit = permit.as_mut().filter(|_| opens);
-            if permit.is_some_and(|it| it.open(flow.key(), binding)) {
-                connections.sync(id, SyncEvent::OpenRequested);
+            if opens {
+                connections.record_soon(id);
             }
             if !is_sent {
                 return Some(now + RETRY_INTERVAL);
@@ -250,15 +251,35 @@ impl Recorder {
     /// Takes the results of a pass, and schedules another one if it is needed.
     fn finish(&mut self, pass: &Pass, cx: &mut Context<'_>, now: Instant, out: &mut impl Sink) {
         let is_reported = report_untracked(cx, now, out);
+        self.has_notes &= pass.has_notes;
         let is_newer = |confirmed| is_at_least(pass.version, confirmed);
         if !pass.has_failed && is_reported && self.confirmed.is_none_or(is_newer) {
             self.confirmed = Some(pass.version);
         }
         let version = cx.routing.table.roles.hashing_version;
         let is_urgent = self.confirmed != Some(version) && !self.is_refused;
-        self.owes_records = pass.owes_records;
-        let is_unfinished =
-            self.owes_records || pass.has_unrecorded || pass.version != version || self.is_refused;
+        let (mut permit, mut is_settling) = (cx.gate.permit(now, out).ok(), false);
+        for service in cx
+            .routing
+            .table
+            .services()
+            .iter()
+            .filter(|it| must_settle(it))
+        {
+            is_settling = true;
+            if let Some(permit) = permit
+                .as_mut()
+                .filter(|_| !pass.has_failed && !pass.unsettled.contains(&service.id))
+            {
+                let _repeated_anyway =
+                    permit.write(ConnectionChange::Settle(service.id, pass.version));
+            }
+        }
+        let is_unfinished = is_settling
+            || pass.has_unrecorded
+            || self.has_notes
+            || pass.version != version
+            || self.is_refused;
         self.due = match is_urgent {
             true => Some(now + RETRY_INTERVAL),
             false => (is_unfinished && self.is_needed(cx)).then_some(now + REPEAT_INTERVAL),
@@ -304,14 +325,13 @@ impl Recorder {
     }
 }
 
-/// Returns true if a live connection is forwarded without the record that its service asks for.
-pub(super) fn has_bypassed_log(table: &ServiceTable, entry: &Connection) -> bool {
-    matches!(entry.record, SyncState::Local | SyncState::Requested)
-        && entry.is_live()
-        && !entry.waits()
-        && table
-            .service_of(entry.flow.service())
-            .is_ok_and(|it| it.replication != Replication::None)
+fn awaits_sharing(service: &CompiledService) -> bool {
+    service.is_shared && service.hashing.is_held()
+}
+
+/// Returns whether the state keeps a service's former servers until this ATM frees them.
+fn must_settle(service: &CompiledService) -> bool {
+    service.has_retired && service.hashing.is_owned()
 }
 
 /// Reports the ECMP services that may have connections without an entry, so that their hash tables

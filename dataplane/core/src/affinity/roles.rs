@@ -57,6 +57,7 @@ impl Affinity {
             self.account_for(cx, &moved, old, now);
             self.end_roles(cx, &moved, old, now);
         }
+        self.exclusive.begin_ownership(cx, |id| moved.contains(&id));
         if !changed.is_empty() {
             cx.flows.connections.inherit_some(&changed, now);
         }
@@ -87,9 +88,6 @@ impl Affinity {
         }
         self.moved_away
             .add(lost.into_iter(), &cx.flows.connections, now);
-        if self.recorder.owes_records() {
-            self.moved_away.add_bypassed(cx, moved, now);
-        }
     }
 
     /// Discards the state from this ATM's previous role for these services.
@@ -109,11 +107,8 @@ impl Affinity {
         self.recorder.abandon_pass(now);
         let shared = cx.ecmp_services();
         let is_ecmp = |service| shared.contains(&service);
+        self.exclusive.end_ownership(cx, is_moved, now);
         cx.flows.connections.forget_unrecorded_if(is_moved, is_ecmp);
-        self.exclusive.end_epoch(cx, is_moved, now);
-        self.exclusive
-            .in_doubt
-            .forget(|service| is_moved(service) && is_ecmp(service));
         let table = &mut cx.routing.table;
         for service in table.services_mut().iter_mut().filter(|it| is_moved(it.id)) {
             // A move to ECMP mode adds no unsynced connections, so this ATM must remember what it

@@ -56,7 +56,7 @@ pub(super) fn pick_by(
     }
     let service = table.service_mut_of(flow.service())?;
     let another = service.picker(by_hash).pick_another(picked, client, port);
-    let another = another.filter(|server| service.takes(*server));
+    let another = another.filter(|it| service.takes(*it) && service.has_room(*it, load(*it)));
     Ok(another.unwrap_or(picked))
 }
 
@@ -81,7 +81,9 @@ pub(super) fn reuses_server(
     let is_over = (entry.is_over() && !entry.may_be_alive()) || entry.is_leaving();
     let sticky = connections.sticky().server(entry.flow);
     let has_moved = sticky.is_some_and(|sticky| sticky != server && service.is_healthy(sticky));
-    service.serves(server) && (!is_over || (service.takes(server) && !has_moved))
+    let load = connections.counts().loads.live(service.id, server);
+    let takes = service.takes(server) && (sticky.is_some() || service.has_room(server, load));
+    service.serves(server) && (!is_over || (takes && !has_moved))
 }
 
 /// Challenges a SYN whose connection should be scheduled, unless the entry's connection is still
@@ -104,7 +106,7 @@ pub(super) fn challenge(
     let (flow, binding) = connections[id].owner();
     let service = cx.routing.table.service_of(flow.service()).ok()?;
     // A new connection would be hashed to the same server, so the kernel forwards such a SYN too.
-    let stays = connections[id].is_unrecorded()
+    let stays = connections[id].is_hashed()
         && service.hashing.opens_by_hash(now)
         && service.hashing.stable(flow) == Some(binding.server);
     let would_move = !service.takes(binding.server) || (now < service.reschedules_until && !stays);

@@ -6,7 +6,7 @@ use super::Connection;
 use super::clients::Clients;
 use super::doubt::Standing;
 use super::entry::FlowState;
-use super::hashing::{Backlog, Unrecorded};
+use super::hashing::Unrecorded;
 use super::loads::LoadTable;
 use super::shares::{self, ByService};
 use crate::DropReason;
@@ -18,9 +18,12 @@ pub(super) const ENTRIES_MAX: usize = 3 * conf::NUM_CONNECTIONS_MAX as usize;
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) loads: LoadTable,
+    pub(super) has_other_loads: bool,
     pub(crate) clients: Clients,
     pub(crate) unrecorded: Unrecorded,
-    pub(crate) backlog: Backlog,
+    /// The connections that wait for a note or a record, in all and by service.
+    pub(crate) pending: usize,
+    pub(super) pending_by_service: ByService<usize>,
     /// The `NumConnections` limit. It applies when this ATM admits a connection, but not when it
     /// adds one from a committed record. It is 0 until there is a configuration.
     pub(super) max: usize,
@@ -30,7 +33,7 @@ pub(crate) struct Counts {
     pub(super) has_ecmp: bool,
     all: usize,
     remote: usize,
-    leaving: usize,
+    pub(super) leaving: usize,
     /// The entries of each service, except the remote ones.
     pub(super) by_service: ByService<usize>,
 }
@@ -43,6 +46,7 @@ impl Counts {
         let offer = entry.offer();
         self.loads
             .change(offer, before.apparent(), after.apparent());
+        self.has_other_loads = true;
         self.clients.change(id, entry.flow, before, after);
         let count = |count: &mut usize, is_in: fn(FlowState) -> bool| {
             *count = *count + usize::from(is_in(after.state)) - usize::from(is_in(before.state));
@@ -53,8 +57,12 @@ impl Counts {
         count(&mut self.remote, |it| it == FlowState::Remote);
         count(&mut self.leaving, |it| it == FlowState::Leaving);
         count(self.by_service.get_mut(service), is_own);
-        count(&mut self.backlog.pending, is_pending);
-        count(self.backlog.by_service.get_mut(service), is_pending);
+        count(&mut self.pending, is_pending);
+        count(self.pending_by_service.get_mut(service), is_pending);
+    }
+
+    pub(crate) const fn max(&self) -> usize {
+        self.max
     }
 
     /// Returns the number of entries that count towards `NumConnections`.
@@ -89,8 +97,8 @@ impl Counts {
         }
     }
 
-    /// Returns whether the table is full for a service that has `own` entries. Those that are being
-    /// closed do not count, because their close records precede the new open record in the log.
+    /// Returns whether the table is full for a service that has `own` entries. Tombstones do not
+    /// count, because their close records precede the new open record in the log.
     pub(super) fn is_full_for(&self, own: usize) -> bool {
         self.own() - self.leaving >= shares::limit(self.max, own, self.services)
     }

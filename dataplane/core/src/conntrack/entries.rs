@@ -10,8 +10,9 @@ use model::connections::ecmp::RefSet;
 use model::ids::ServerId;
 
 use super::held::HeldPackets;
+use super::id_set::IdSet;
+use super::noted::Noted;
 use super::reverse::ReverseIndex;
-use super::scan::Stale;
 use super::{Connection, ExpiryQueue, FlowState, GRACE, Index, Journal, Paged, Progress, Trust};
 use crate::flow::Flow;
 use crate::frame::{FrameInfo, Packet};
@@ -20,7 +21,7 @@ use crate::{DropReason, FiveTuple, HashSeed, Limits};
 /// The resolution of a connection's age. A 32-bit tick count wraps after 13 years.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// A connection that ends within this time is never recorded in the log.
-const SHORT: Duration = Duration::from_secs(1);
+pub(super) const SHORT: Duration = Duration::from_secs(1);
 /// A half-open connection is protected for this long in case its final ACK was lost. The server
 /// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
 const HANDSHAKE: Duration = Duration::from_secs(4);
@@ -38,7 +39,9 @@ pub(crate) struct Entries {
     free: Paged<u32>,
     by_flow: Index,
     pub(super) by_reverse_key: ReverseIndex,
-    pub(super) stale: Stale,
+    /// The entries that still belong to an earlier epoch. Unused while no scan is running.
+    pub(super) stale: IdSet,
+    pub(crate) noted: Noted,
     pub(crate) held: HeldPackets,
     pub(crate) journal: Journal,
     /// The secret behind the numbers in challenges.
@@ -53,7 +56,8 @@ impl Entries {
             free: Paged::default(),
             by_flow: Index::new(seed),
             by_reverse_key: ReverseIndex::new(seed),
-            stale: Stale::default(),
+            stale: IdSet::default(),
+            noted: Noted::default(),
             held: HeldPackets::new(limits.pending_max),
             journal: Journal::default(),
             seed: seed.clone(),
@@ -93,7 +97,8 @@ impl Entries {
     pub(crate) fn list(&self, from: usize, count: usize) -> Listing {
         let end = from.saturating_add(count).min(self.slots.len());
         let entries = (from..end).filter_map(|at| self.slots.get(at));
-        let found = entries.filter(|it| !matches!(it.state, FlowState::Gone | FlowState::Remote));
+        let found = entries
+            .filter(|it| !matches!(it.state, FlowState::Gone | FlowState::Remote) && !it.is_void());
         let found = found.map(|entry| (entry.flow.key(), entry.binding.server));
         (found.collect(), (end < self.slots.len()).then_some(end))
     }
@@ -109,7 +114,7 @@ impl Entries {
         TICK * ticks(at).wrapping_sub(self.begun[id as usize])
     }
 
-    pub(super) fn restart_age(&mut self, id: u32, now: Instant) {
+    pub(crate) fn restart_age(&mut self, id: u32, now: Instant) {
         self.begun[id as usize] = ticks(now);
     }
 
@@ -135,6 +140,7 @@ impl Entries {
     pub(super) fn free(&mut self, id: u32, flow: Flow) {
         self.by_reverse_key.remove(id, &mut self.slots[id as usize]);
         self.by_flow.remove(&flow, id);
+        self.noted.remove(id, flow);
         self.free.push(id);
     }
 

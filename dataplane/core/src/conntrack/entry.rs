@@ -21,9 +21,9 @@ use crate::conntrack::packed::Packed;
 use crate::flow::{Flow, REPEAT_WINDOW};
 use crate::transport::SegmentKind;
 
-/// How long a connection's first packets may wait for its sync record. After 1 s the client
+/// How long a connection's first packets may wait for its note or record. After 1 s the client
 /// retransmits its SYN (RFC 6298 §2.1), which starts a new attempt.
-pub(super) const HOLD_MAX: Duration = Duration::from_secs(1);
+pub(crate) const HOLD_MAX: Duration = Duration::from_secs(1);
 /// The maximum time for which a packet to an ECMP address is held. Such a packet can be forwarded
 /// only after the log replies to its request (ADR-0037). The limit is twice [`LAG_MAX`], the lag
 /// that an ATM may have without losing its lease, because a request may have to wait for an earlier
@@ -53,7 +53,7 @@ pub(super) const LINGER: Duration = Duration::from_secs(1);
 pub(crate) enum FlowState {
     /// The entry is free.
     Gone,
-    /// The sync record is not committed yet, and packets are held.
+    /// No majority has its note or record yet, and packets are held.
     Pending,
     /// Only SYNs have been seen (TCP).
     HalfOpen,
@@ -63,9 +63,9 @@ pub(crate) enum FlowState {
     Established,
     /// The connection was taken over as active, and has had no packet since. It cannot be evicted.
     Inherited,
-    /// Like `Inherited`, for a TCP connection that was taken over at format level 1. Its record
-    /// would look the same after a close, so it becomes `Idle` unless a packet shows that it is
-    /// open. `seen` is the time of the takeover.
+    /// Like `Inherited`, for a TCP connection with only its first note, or a record of the first
+    /// format level. Those look the same after a close, so it becomes `Idle` unless a packet shows
+    /// that it is open. `seen` is the time of the takeover.
     Unconfirmed,
     /// An open TCP connection without a packet for `ConnectionTimeout`. Only a full table evicts
     /// it.
@@ -83,7 +83,8 @@ pub(crate) enum FlowState {
     HalfClosed,
     /// An RST was seen.
     Reset,
-    /// The close record is being replicated. `seen` is the time at which it was requested.
+    /// A tombstone, until its record is closed and its notes are void. `seen` is the time at which
+    /// that was requested.
     Leaving,
     /// Other ATMs forward the connection and expire it, so it has no timer here (ADR-0037).
     Remote,
@@ -214,8 +215,8 @@ pub(crate) struct Connection {
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
 
 impl Connection {
-    /// The placeholder server ID of a pending connection without a proposed server. Used only for
-    /// labels.
+    /// The placeholder server ID of a pending connection without a proposed server, and of a void
+    /// tombstone.
     pub(crate) const NO_SERVER: ServerId = ServerId(u16::MAX);
 
     /// Returns the service and the server, which must stay configured for this connection.
@@ -228,7 +229,7 @@ impl Connection {
         (self.flow, self.binding)
     }
 
-    /// Returns whether the connection is waiting for its sync record.
+    /// Returns whether the connection is waiting for its note or record.
     pub(crate) fn waits(&self) -> bool {
         self.state == FlowState::Pending
     }

@@ -30,13 +30,13 @@ pub(crate) const EXPIRE_BATCH: usize = 512;
 /// The reason why a connection has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
-    /// The sync record was not committed in time.
+    /// No majority has had its note or record in time.
     HoldExpired,
     /// The connection has had no packet since its FIN or RST.
     Over,
     /// The idle timeout has passed.
     Idle,
-    /// The close record was requested, but never committed.
+    /// The entry is still a tombstone, so its close record may be lost.
     Leaving,
 }
 
@@ -113,11 +113,13 @@ impl Timers {
         }
     }
 
-    /// Returns a connection's queue. If its server no longer offers the service, only an open TCP
-    /// connection outlives `ConnectionTimeout`.
+    /// Returns a connection's queue. If its server no longer offers the service, only a TCP
+    /// connection that may be open outlives `ConnectionTimeout`.
     pub(super) fn queue_of(&self, entry: &Connection) -> Option<Queue> {
         let class = entry.queue()?;
-        let stays = class >= ExpiryQueue::Silent || self.offers.contains(&entry.offer());
+        let stays = class >= ExpiryQueue::Silent
+            || (class == ExpiryQueue::Idle && entry.protocol == Protocol::Tcp)
+            || self.offers.contains(&entry.offer());
         stays.then_some((entry.flow.service(), class))
     }
 
@@ -208,7 +210,7 @@ impl Timers {
         now: Instant,
     ) -> Option<u32> {
         use ExpiryQueue::{Exchange, HalfOpen, Idle, Over, Silent};
-        if entries.stale.has_any() {
+        if entries.stale.is_used() {
             return None;
         }
         let max = counts.max;
@@ -284,8 +286,8 @@ impl Connections {
             true => timers.next_sweep,
             false => timers.next_sweep.max(*end),
         });
-        let phases = self.phases.poll_timeout(self.latest);
-        let all = [timers.wheel.next(), sticky, sweep, phases];
+        let writes = self.writer.poll_timeout(self.latest);
+        let all = [timers.wheel.next(), sticky, sweep, writes];
         all.into_iter().flatten().min()
     }
 
@@ -300,7 +302,7 @@ impl Connections {
         last_use: impl Fn(&FiveTuple) -> Option<Instant>,
     ) -> Option<(u32, Expiry)> {
         self.latest = now;
-        if !self.timers.are_running() || self.entries.stale.has_any() {
+        if !self.timers.are_running() || self.entries.stale.is_used() {
             return None;
         }
         while *budget > 0 {
@@ -319,7 +321,9 @@ impl Connections {
                 }
                 continue;
             }
-            let stays = self.timers.offers.contains(&entry.offer());
+            let stays = entry.may_be_alive()
+                || entry.state == FlowState::Unconfirmed
+                || self.timers.offers.contains(&entry.offer());
             let limit = match waits {
                 true if self.timers.owners.slot(entry.flow.service()).is_some() => ECMP_HOLD_MAX,
                 true => HOLD_MAX,

@@ -1,9 +1,8 @@
 //! Tracks connections that were sent to their hashed server and have no committed record
-//! (ADR-0032). Also tracks how long held packets wait for the log.
+//! (ADR-0032).
 //!
 //! Invariant: the counts match the entries for which [`SyncState::relies_on_hashing`] is true.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use conf::Protocol;
@@ -12,15 +11,10 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use super::entry::{FlowState, LINGER};
 use super::sequence::{Trust, WINDOW};
-use super::shares::ByService;
-use super::{Connection, Connections, Entries, SyncState};
+use super::{Connection, Connections, SyncState};
 use crate::flow::Flow;
 use crate::hashing::ConfigMap;
 use crate::transport::SegmentKind;
-
-/// The log counts as slow once a packet has waited this long without any commit. This is half of
-/// the maximum hold time.
-const SLOW_LOG: Duration = Duration::from_millis(500);
 
 /// The connections on their hashed servers that have no committed record.
 #[derive(Debug, Default)]
@@ -28,8 +22,6 @@ pub(crate) struct Unrecorded {
     len: usize,
     /// The number of unrecorded connections per service. Zero counts are not stored.
     by_service: ConfigMap<VirtualServiceId, u32>,
-    /// The IDs of the connections that need a record once they are old enough.
-    long_lived: BTreeSet<u32>,
 }
 
 impl Unrecorded {
@@ -42,12 +34,11 @@ impl Unrecorded {
     }
 
     /// Stops counting an entry. Call this before removing the entry or changing its [`SyncState`].
-    pub(super) fn remove(&mut self, id: u32, entry: &Connection) {
+    pub(super) fn remove(&mut self, entry: &Connection) {
         if !entry.record.relies_on_hashing() {
             return;
         }
         self.len -= 1;
-        self.long_lived.remove(&id);
         let service = entry.flow.service();
         let count = self.by_service.entry(service).or_default();
         *count -= 1;
@@ -64,65 +55,32 @@ impl Unrecorded {
     pub(crate) fn count(&self, service: VirtualServiceId) -> u32 {
         self.by_service.get(&service).copied().unwrap_or(0)
     }
-
-    /// Returns the first connection at or after ID `from` that will need a record when it becomes
-    /// long-lived (see [`is_old`](Entries::is_old)).
-    pub(crate) fn long_lived_from(&self, from: u32) -> Option<u32> {
-        self.long_lived.range(from..).next().copied()
-    }
-
-    pub(crate) fn long_lived_len(&self) -> usize {
-        self.long_lived.len()
-    }
-
-    /// Returns whether an unrecorded connection is neither closed nor a single UDP exchange.
-    pub(crate) fn is_unfinished(&self, id: u32, entry: &Connection) -> bool {
-        entry.is_half_open()
-            || entry.record == SyncState::Recording
-            || self.long_lived.contains(&id)
-    }
-
-    /// Decides whether a connection on its hashed server needs a record, after its state has
-    /// changed.
-    pub(super) fn update_long_lived(&mut self, entries: &Entries, id: u32) {
-        let entry = &entries[id];
-        let lasts = matches!(
-            entry.state,
-            FlowState::Established | FlowState::Silent | FlowState::Idle
-        ) || entry.may_be_alive()
-            || (entry.state.is_closing() && entries.is_old(id, entry.seen));
-        if lasts && entry.record == SyncState::Hashed {
-            self.long_lived.insert(id);
-        } else {
-            self.long_lived.remove(&id);
-        }
-    }
 }
 
 impl Connection {
     /// Returns whether this is a connection on its hashed server that has no committed record.
-    pub(crate) fn is_unrecorded(&self) -> bool {
+    pub(crate) fn is_hashed(&self) -> bool {
         self.state != FlowState::Gone && self.record.relies_on_hashing()
     }
 
-    /// Returns true if a segment has the wrong sequence number to complete the handshake of a
-    /// connection on its hashed server. The entry then stays half-open and unrecorded.
+    /// Returns true if a segment has the wrong sequence number to complete the handshake of an
+    /// unrecorded connection. The entry then stays half-open and unrecorded.
     #[inline]
     pub(crate) fn misses_handshake(&self, kind: SegmentKind, sequence: u32) -> bool {
         self.state == FlowState::HalfOpen
-            && self.record == SyncState::Hashed
+            && matches!(self.record, SyncState::Hashed | SyncState::Noted)
             && self.trust == Trust::Full
             && matches!(kind, SegmentKind::Ack | SegmentKind::Data(_))
             && !follows(self.sequence, sequence)
     }
 
-    /// Returns whether a connection on its hashed server was reset within the last `waited`, the
+    /// Returns whether an unrecorded connection was reset within the last `waited`, the
     /// time that a segment spent in the socket. The fast path's report of the RST may have
     /// overtaken that segment (ADR-0065).
     #[inline]
     pub(crate) fn was_reset_since(&self, waited: Duration, now: Instant) -> bool {
         self.state == FlowState::Reset
-            && self.record == SyncState::Hashed
+            && matches!(self.record, SyncState::Hashed | SyncState::Noted)
             && now < self.seen + waited
     }
 
@@ -163,36 +121,6 @@ impl Connections {
             self.set_initial_sequence(id, syn);
         }
         id
-    }
-}
-
-/// The connections that are waiting for their sync record.
-#[derive(Debug, Default)]
-pub(crate) struct Backlog {
-    pub(crate) pending: usize,
-    pub(super) by_service: ByService<usize>,
-    /// The start of the current period in which packets are held and no record is committed.
-    pub(super) waiting_since: Option<Instant>,
-}
-
-impl Backlog {
-    /// Returns whether a packet has been held too long without any commit.
-    pub(crate) fn is_log_slow(&self, now: Instant) -> bool {
-        self.waiting_since
-            .is_some_and(|since| now.saturating_since(since) > SLOW_LOG)
-    }
-
-    /// Notes that the log has committed sync records.
-    pub(crate) fn note_commit(&mut self, now: Instant) {
-        self.waiting_since = (self.pending > 0).then_some(now);
-    }
-
-    /// Notes that a record was refused. A prompt refusal shows that the log works, but a late one
-    /// may be a timeout.
-    pub(crate) fn note_refusal(&mut self, now: Instant) {
-        if !self.is_log_slow(now) && self.pending == 0 {
-            self.waiting_since = None;
-        }
     }
 }
 

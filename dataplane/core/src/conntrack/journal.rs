@@ -26,8 +26,8 @@ pub(crate) enum Change {
     Binding(Half),
     /// The forwarder has sent a packet from this interface that the kernel could have sent.
     Forwarded(Flow, Direction, IfaceId),
-    /// The forwarder has sent a first packet to its hashed server.
-    Hashed(Flow),
+    /// The forwarder has opened a connection by hash or with a note.
+    Opened(Flow),
     /// The routes through this neighbour may be out of date.
     Neighbour(IpAddr),
     /// All paths and rules may be out of date.
@@ -140,7 +140,7 @@ impl Entries {
     #[inline]
     pub(crate) fn offer(&mut self, id: u32, direction: Direction, iface: IfaceId, fits: bool) {
         let entry = &self[id];
-        let may_bypass = || entry.record.relies_on_hashing() || entry.is_steady(direction);
+        let may_bypass = || entry.record.is_reported() || entry.is_steady(direction);
         if !self.journal.is_on() || !entry.suits_kernel() || !may_bypass() {
             return;
         }

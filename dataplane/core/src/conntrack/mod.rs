@@ -13,14 +13,15 @@ mod entry;
 mod expiry;
 mod hashing;
 mod held;
+mod id_set;
 mod index;
 mod inquiry;
 mod journal;
 mod loads;
+mod noted;
 mod owners;
 mod packed;
 mod paged;
-mod phases;
 mod reverse;
 mod scan;
 mod sequence;
@@ -28,6 +29,7 @@ mod shares;
 mod sticky;
 mod sync;
 mod wheel;
+mod writer;
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -37,7 +39,7 @@ use counts::{Counts, ENTRIES_MAX};
 use doubt::{Doubt, Standing};
 use entries::Entries;
 pub use entries::Listing;
-pub(crate) use entry::{Connection, ECMP_HOLD_MAX};
+pub(crate) use entry::{Connection, ECMP_HOLD_MAX, HOLD_MAX};
 use entry::{FlowState, GRACE};
 use expiry::Timers;
 pub(crate) use expiry::{EXPIRE_BATCH, Expiry};
@@ -53,12 +55,12 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, SharedList};
 pub(crate) use owners::{ExpiryOwner, ExpiryOwners};
 use paged::Paged;
-use phases::Phases;
 use scan::TableScan;
 use sequence::Trust;
 pub(crate) use sticky::Sticky;
 pub(crate) use sync::{SyncEvent, SyncState};
 use wheel::ExpiryQueue;
+use writer::Writer;
 
 use crate::flow::Flow;
 use crate::frame::Packet;
@@ -96,7 +98,7 @@ pub(crate) struct Connections {
     entries: Entries,
     counts: Counts,
     timers: Timers,
-    phases: Phases,
+    writer: Writer,
     sticky: Sticky,
     /// The most recent timestamp that a caller has passed in.
     latest: Instant,
@@ -110,7 +112,7 @@ impl Connections {
         Self {
             entries: Entries::new(limits, seed),
             timers: Timers::new(),
-            phases: Phases::new(),
+            writer: Writer::new(),
             counts: Counts::default(),
             sticky: Sticky::new(),
             latest: Instant::BOOT,
@@ -136,9 +138,11 @@ impl Connections {
         let idle = services().filter_map(|it| Some((it.id, it.idle_timeout?)));
         let timers = &mut self.timers;
         timers.set_timeouts(table.connection_timeout, idle.collect());
+        self.writer.has_notes = table.stamp.is_some();
+        self.entries.noted.set_fork(table.is_fork);
         // Once the cluster's format level allows phases, the existing connections report theirs.
-        if self.phases.is_enabled != table.replicates_phases {
-            self.phases.is_enabled = table.replicates_phases;
+        if self.writer.has_phases != table.replicates_phases {
+            self.writer.has_phases = table.replicates_phases;
             self.begin_scan();
         }
     }
@@ -163,10 +167,6 @@ impl Connections {
         &self.counts
     }
 
-    pub(crate) const fn counts_mut(&mut self) -> &mut Counts {
-        &mut self.counts
-    }
-
     pub(crate) const fn timers_mut(&mut self) -> &mut Timers {
         &mut self.timers
     }
@@ -187,12 +187,27 @@ impl Connections {
         self.latest
     }
 
-    /// Checks that another connection of `service` may wait for its record.
+    /// Returns whether a service has so many half-open connections that the forwarder must limit
+    /// its new ones.
+    pub(crate) fn is_flooded(&self, service: VirtualServiceId) -> bool {
+        let half_open = self
+            .timers
+            .wheel
+            .queue_len((service, ExpiryQueue::HalfOpen));
+        half_open * 64 > self.counts.max
+    }
+
+    /// Returns whether any server's number of connections has changed since the last call.
+    pub(crate) const fn take_load_change(&mut self) -> bool {
+        std::mem::replace(&mut self.counts.has_other_loads, false)
+    }
+
+    /// Checks that another connection of `service` may wait for its note or record.
     pub(crate) fn admit_pending(&self, service: VirtualServiceId) -> Result<(), DropReason> {
         let (wheel, counts) = (&self.timers.wheel, &self.counts);
         let half_open = wheel.queue_len((service, ExpiryQueue::HalfOpen));
         let limit = shares::pending_limit(half_open, counts.services);
-        if counts.backlog.by_service.get(service) >= limit {
+        if counts.pending_by_service.get(service) >= limit {
             return Err(DropReason::PendingFull);
         }
         self.entries.held.admit(service)
@@ -222,9 +237,20 @@ impl Connections {
     /// Makes an entry pending again, and holds the first packet of the connection that reuses it.
     pub(crate) fn reopen_held(&mut self, id: u32, packet: &Packet<'_>) -> Result<(), DropReason> {
         self.hold(id, packet)?;
-        self.sync(id, SyncEvent::OpenRequested);
         self.set_state(id, FlowState::Pending, packet.now);
         Ok(())
+    }
+
+    /// Ends a connection's wait. The caller must then send its held packets.
+    pub(crate) fn end_wait(&mut self, id: u32, now: Instant) {
+        if self[id].waits() {
+            self.set_state(id, FlowState::first(self[id].protocol), now);
+        }
+    }
+
+    /// Returns whether an entry has been pending since this very time.
+    pub(crate) fn waits_since(&self, id: u32, since: Instant) -> bool {
+        self[id].waits() && self[id].seen == since
     }
 
     /// Adds a connection from a committed record, even beyond `NumConnections`, which may have
@@ -253,38 +279,36 @@ impl Connections {
         Some(id)
     }
 
-    /// Marks a connection's record as committed. If the connection is pending or was sent to its
-    /// hashed server, its binding is replaced with the record's.
+    /// Marks a connection's record as committed, and gives it the record's binding.
     pub(crate) fn confirm(&mut self, id: u32, binding: Binding, now: Instant) {
-        let entry = &self[id];
-        let (state, protocol) = (entry.state, entry.protocol);
-        let was_hashed = entry.record.relies_on_hashing();
         self.sync(id, SyncEvent::Opened);
-        if state == FlowState::Leaving {
-            self.sync(id, SyncEvent::CloseRequested);
-        }
-        if state == FlowState::Pending {
-            self.set_state(id, FlowState::first(protocol), now);
-            self.set_binding(id, binding);
-        } else if was_hashed {
-            self.set_binding(id, binding);
-        }
+        self.end_wait(id, now);
+        self.set_binding(id, binding);
         self.apply_update(id, Update::default(), now);
     }
 
-    /// Changes a connection's [`SyncState`], and the counts and bindings that depend on it.
+    /// Changes a connection's [`SyncState`], and the counts, bindings and timers that depend on it.
     #[inline]
     pub(crate) fn sync(&mut self, id: u32, event: SyncEvent) {
         let entry = self.entries.get_mut(id);
-        let after = entry.record.after(event);
-        if entry.record.relies_on_hashing() && !after.relies_on_hashing() {
-            self.counts.unrecorded.remove(id, entry);
+        let (before, after) = (entry.record, entry.record.after(event));
+        if before.relies_on_hashing() && !after.relies_on_hashing() {
+            self.counts.unrecorded.remove(entry);
+        }
+        entry.record = after;
+        if before == after || (before.is_recorded() && after.is_recorded()) {
+            return;
+        }
+        if !after.is_recorded() {
+            (entry.recorded_phase, entry.requested_phase) = Default::default();
+        }
+        let kind = |it: SyncState| (it.is_reported(), it.relies_on_hashing());
+        if kind(before) != kind(after) {
             self.rebind(id);
         }
-        let entry = self.entries.get_mut(id);
-        if std::mem::replace(&mut entry.record, after) != after && after.relies_on_hashing() {
-            self.counts.unrecorded.update_long_lived(&self.entries, id);
-        }
+        self.noted.touch(id);
+        self.writer.cancel(id);
+        self.schedule_write(id);
     }
 
     /// Updates a connection for a packet from its server, which refreshes, closes or resets it.
@@ -302,8 +326,8 @@ impl Connections {
         }
         if matches!(kind, SegmentKind::Fin(_)) && self[id].state.is_connected() {
             self.set_doubt(id, Doubt::ClosedByServer);
-            self.phases
-                .schedule(id, &self.entries[id], &self.timers, self.latest);
+            self.noted.touch(id);
+            self.schedule_write(id);
         }
     }
 
@@ -356,14 +380,13 @@ impl Connections {
         }
     }
 
-    /// Marks a connection as waiting for its close record to be committed.
+    /// Makes an entry a tombstone. If it has a record, the caller must request its close.
     pub(crate) fn leave(&mut self, id: u32, now: Instant) {
         self.sync(id, SyncEvent::CloseRequested);
         self.set_state(id, FlowState::Leaving, now);
     }
 
-    /// Marks a connection as waiting for a new open record, because it was still in use when its
-    /// close record was committed.
+    /// Notes that the record of a pending ECMP connection's key has ended.
     pub(crate) fn reopened(&mut self, id: u32) {
         self.sync(id, SyncEvent::Reopened);
         self.entries.get_mut(id).users = RefSet::EXCLUSIVE;
@@ -379,10 +402,10 @@ impl Connections {
         debug_assert!(!entry.has_held(), "a held packet without an end");
         let (flow, before) = (entry.flow, entry.standing());
         (entry.state, entry.doubt) = (FlowState::Gone, Doubt::None);
-        self.counts.unrecorded.remove(id, entry);
+        self.counts.unrecorded.remove(entry);
         self.count(id, before);
         self.timers.wheel.cancel(id);
-        self.phases.cancel(id);
+        self.writer.cancel(id);
         self.entries.free(id, flow);
     }
 
@@ -391,10 +414,18 @@ impl Connections {
     /// a merge may have reassigned its IDs.
     pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
         let entry = &self.entries[id];
-        let is_replicated = entry.record.is_recorded() || entry.is_unrecorded();
+        let is_replicated = entry.record.is_recorded() || entry.is_hashed();
         if is_replicated && snapshot.get(&entry.flow.key()).is_none() {
             if entry.waits() {
-                self.reopened(id);
+                let is_ecmp = self.owners().slot(entry.flow.service()).is_some();
+                self.sync(
+                    id,
+                    if is_ecmp {
+                        SyncEvent::Reopened
+                    } else {
+                        SyncEvent::Closed
+                    },
+                );
             } else {
                 self.remove(id);
             }
@@ -448,21 +479,16 @@ impl Connections {
             entry.doubt = Doubt::None;
         }
         self.timers.schedule(id, entry);
-        if entry.record == SyncState::Hashed {
-            self.counts.unrecorded.update_long_lived(&self.entries, id);
-        }
-        if state != before.state {
+        let is_reported = entry.record.is_reported();
+        if is_reported && (state == FlowState::Pending) != (before.state == FlowState::Pending) {
+            self.rebind(id);
+        } else if state != before.state {
             self.withdraw(id);
-        }
-        if state == FlowState::Pending {
-            self.counts.backlog.waiting_since.get_or_insert(seen);
         }
         self.entries.stale.remove(id);
         self.count(id, before);
-        if self.phases.is_enabled {
-            self.phases
-                .schedule(id, &self.entries[id], &self.timers, self.latest);
-        }
+        self.noted.touch(id);
+        self.schedule_write(id);
     }
 
     /// Updates the counts and the sticky clients after a change of state or doubt.

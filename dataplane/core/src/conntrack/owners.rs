@@ -163,7 +163,7 @@ impl Connections {
             if self[id].is_free() || record.is_recorded() || !is_moved(flow.service()) {
                 continue;
             }
-            if !is_ecmp(flow.service()) || record == SyncState::Requested {
+            if !is_ecmp(flow.service()) || !record.is_local() && record != SyncState::Recording {
                 self.remove(id);
             } else if record == SyncState::Recording {
                 // The log refuses an open record that follows the change of the role.

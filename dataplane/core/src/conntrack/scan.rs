@@ -12,8 +12,9 @@ use model::connections::ecmp::RefSet;
 use model::ids::VirtualServiceId;
 
 use super::entry::FlowState;
+use super::id_set::IdSet;
 use super::wheel::ExpiryQueue;
-use super::{Connections, Entries, SyncEvent};
+use super::{Connections, Entries, ExpiryOwner, SyncEvent};
 use crate::flow::Flow;
 use crate::hashing::ConfigMap;
 
@@ -50,29 +51,7 @@ impl TableScan {
     /// Starts a scan that inherits all entries.
     fn mark_stale(&mut self, entries: &mut Entries, now: Instant) {
         (self.left, self.ownership_began) = (entries.ids(), now);
-        entries.stale = Stale(vec![u64::MAX; self.left.len().div_ceil(64)]);
-    }
-}
-
-/// A bitmap of the entries that still belong to an earlier epoch. Empty when no scan is running.
-#[derive(Debug, Default)]
-pub(super) struct Stale(Vec<u64>);
-
-impl Stale {
-    pub(super) const fn has_any(&self) -> bool {
-        !self.0.is_empty()
-    }
-
-    pub(super) fn contains(&self, id: u32) -> bool {
-        let bits = self.0.get(id as usize / 64);
-        bits.is_some_and(|bits| bits >> (id % 64) & 1 == 1)
-    }
-
-    /// Marks an entry as belonging to the current epoch.
-    pub(super) fn remove(&mut self, id: u32) {
-        if let Some(bits) = self.0.get_mut(id as usize / 64) {
-            *bits &= !(1 << (id % 64));
-        }
+        entries.stale = IdSet::filled(self.left.len());
     }
 }
 
@@ -89,15 +68,15 @@ impl Connections {
             }
         }
         // Unrecorded connections count as unsynced, because another ATM may have been active since.
+        // No open record of an earlier epoch can follow, so its tombstone goes too.
         for id in self.entries.ids() {
-            if self.counts.unrecorded.len() == 0 {
+            if self.counts.unrecorded.len() + self.counts.leaving == 0 {
                 break;
             }
-            if self[id].is_unrecorded() {
+            if self[id].is_hashed() || (self[id].is_leaving() && !self[id].record.is_recorded()) {
                 self.remove(id);
             }
         }
-        self.counts.backlog.waiting_since = None;
         self.sticky.begin_ownership(now);
         self.latest = now;
         self.timers.start(now);
@@ -108,7 +87,7 @@ impl Connections {
     /// Restarts the timeouts of entries whose expiry owner has changed. `changed` selects them by
     /// service and user. Other entries are unaffected.
     pub(crate) fn inherit_some(&mut self, changed: &[(VirtualServiceId, RefSet)], now: Instant) {
-        if self.entries.stale.has_any() && self.scan.only.is_none() {
+        if self.entries.stale.is_used() && self.scan.only.is_none() {
             // Finish the running epoch scan first, so that entries created in this epoch are not
             // inherited.
             for id in self.scan.left.clone() {
@@ -133,7 +112,7 @@ impl Connections {
     /// Removes a connection that is neither committed nor pending. Returns whether it was removed.
     #[cold]
     fn forget_if_unrecorded(&mut self, id: u32) -> bool {
-        self.phases.cancel(id);
+        self.writer.cancel(id);
         let entry = &self.entries[id];
         let goes = !entry.record.is_recorded() && !entry.waits();
         if goes {
@@ -195,9 +174,10 @@ impl Connections {
         for &id in &ids {
             self.inherit(id);
             let entry = &self.entries[id];
-            if self.phases.has_missed(id, entry) {
-                self.phases.schedule(id, entry, &self.timers, self.latest);
+            if self.writer.has_missed(id, entry) {
+                self.schedule_write(id);
             }
+            let entry = &self.entries[id];
             if self.timers.active
                 && entry.queue().is_some()
                 && self.timers.wheel.is_queued(id) != self.timers.queue_of(entry).is_some()
@@ -206,8 +186,8 @@ impl Connections {
             }
         }
         if !self.scan.is_running() {
-            (self.scan, self.entries.stale) = (TableScan::OVER, Stale::default());
-            self.phases
+            (self.scan, self.entries.stale) = (TableScan::OVER, IdSet::default());
+            self.writer
                 .sort_inherited(SLICE, &self.entries, &mut self.timers);
         }
         ids
@@ -216,7 +196,7 @@ impl Connections {
     /// Moves a connection into the current epoch, if it still belongs to an earlier one.
     #[inline(always)]
     pub(crate) fn inherit(&mut self, id: u32) {
-        if self.entries.stale.has_any() {
+        if self.entries.stale.is_used() {
             self.inherit_if_stale(id);
         }
     }
@@ -236,7 +216,10 @@ impl Connections {
         {
             return;
         }
+        let is_others = self.timers.owners.of(entry.flow.service()) == ExpiryOwner::Other;
         match users {
+            // Its close must not be repeated when the address comes back.
+            Some(RefSet::ALL) if is_others => self.sync(id, SyncEvent::NewEpoch),
             None => self.sync(id, SyncEvent::NewEpoch),
             Some(RefSet::ALL) => self.sync(id, SyncEvent::NewRole),
             Some(_) => {}

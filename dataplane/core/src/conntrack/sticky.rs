@@ -4,6 +4,7 @@
 //! Idle times are not replicated, so only the active ATM decides when a client expires.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
 use model::Instant;
@@ -37,6 +38,8 @@ pub(crate) struct Sticky {
     /// enforces its own limit on replicated clients.
     max: usize,
     ownership_began: Instant,
+    /// The clients whose server is meant for the log, and may not be there yet.
+    unrecorded: BTreeSet<StickyKey>,
     /// The clients whose assignments were set or removed. `None` unless the kernel may have rules.
     pub(crate) changed: Option<Vec<StickyKey>>,
 }
@@ -90,6 +93,7 @@ impl Sticky {
             deadlines: BTreeSet::new(),
             max: 0,
             ownership_began: Instant::BOOT,
+            unrecorded: BTreeSet::new(),
             changed: None,
         }
     }
@@ -162,6 +166,11 @@ impl Sticky {
         self.rules.key(flow.service(), flow.client())
     }
 
+    /// Returns the length of the networks that count as one client, if the service is sticky.
+    pub(crate) fn mask(&self, service: VirtualServiceId) -> Option<u8> {
+        Some(self.rules.get(service)?.mask.0)
+    }
+
     /// See [`StickyRules::key_to_bind`].
     pub(crate) fn key_to_bind(&self, flow: Flow, server: ServerId) -> Option<StickyKey> {
         self.rules
@@ -178,11 +187,15 @@ impl Sticky {
     /// Returns whether the other ATMs would send this flow's client to `server` too. This holds
     /// trivially if the connection binds no client.
     pub(crate) fn is_recorded(&self, flow: Flow, server: ServerId) -> bool {
-        self.key_to_bind(flow, server).is_none_or(|key| {
-            let client = self.clients.get(&key);
-            client.is_some_and(|client| client.recorded == Some(server) && !client.leaving)
-                && self.server(flow) == Some(server)
-        })
+        let key = self.key_to_bind(flow, server);
+        key.is_none_or(|key| self.has_record(key, server))
+    }
+
+    /// Returns whether both this ATM and the log give a client this server.
+    pub(crate) fn has_record(&self, key: StickyKey, server: ServerId) -> bool {
+        let client = self.clients.get(&key);
+        client.is_some_and(|client| client.recorded == Some(server) && !client.leaving)
+            && self.server_of(key) == Some(server)
     }
 
     /// Increments the client's count of open connections.
@@ -226,25 +239,55 @@ impl Sticky {
         self.count(flow, now, |live| live.saturating_sub(1));
     }
 
-    /// Assigns this flow's client to `server`. Set `in_table` if the flow is an open connection, so
-    /// that a new client starts with a connection count of one.
-    pub(crate) fn set(
-        &mut self,
-        flow: Flow,
-        server: ServerId,
-        recorded: bool,
-        in_table: bool,
-        now: Instant,
-    ) {
-        let Some(key) = self.key_to_bind(flow, server) else {
-            return;
-        };
-        self.bind(key, server, recorded, in_table, now);
+    /// Assigns a client to `server` on this ATM. Set `in_table` if it has an open connection that
+    /// is not counted yet, because the client had no entry.
+    pub(crate) fn set(&mut self, key: StickyKey, server: ServerId, in_table: bool, now: Instant) {
+        self.bind(key, server, false, in_table, now);
+    }
+
+    /// Returns whether the rules have this key, and let its client stick to `server`.
+    pub(crate) fn allows(&self, key: StickyKey, server: ServerId) -> bool {
+        self.rules.key(key.service, key.client) == Some(key)
+            && self.rules.allows(key.service, server)
+    }
+
+    /// Keeps a client's server until the log has it too.
+    pub(crate) fn expect_record(&mut self, key: StickyKey) {
+        if self.clients.contains_key(&key) {
+            self.unrecorded.insert(key);
+        }
+    }
+
+    /// Returns the first client after `last` whose record is expected, with its server.
+    pub(crate) fn next_unrecorded(
+        &self,
+        last: Option<StickyKey>,
+    ) -> Option<(StickyKey, Option<ServerId>)> {
+        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+        let key = *self.unrecorded.range((from, Bound::Unbounded)).next()?;
+        Some((key, self.server_of(key)))
+    }
+
+    /// Gives the clients of the services that this ATM no longer serves their recorded servers.
+    pub(crate) fn forget_unrecorded(&mut self, is_over: impl Fn(VirtualServiceId) -> bool) {
+        for key in Vec::from_iter(self.unrecorded.extract_if(.., |it| is_over(it.service))) {
+            if let Some(client) = self.clients.get_mut(&key) {
+                client.server = client.recorded;
+            }
+        }
     }
 
     /// Applies a committed stick record. The client's connections stay counted.
     pub(crate) fn stick(&mut self, key: StickyKey, server: ServerId, now: Instant) {
+        let own = self
+            .server_of(key)
+            .filter(|_| self.unrecorded.contains(&key));
         self.bind(key, server, true, false, now);
+        match own.filter(|own| *own != server) {
+            // The client has moved on since this record was requested.
+            Some(own) => self.bind(key, own, false, false, now),
+            None => _ = self.unrecorded.remove(&key),
+        }
     }
 
     fn bind(
@@ -366,6 +409,7 @@ impl Sticky {
     /// Removes a client from this ATM's table, without replicating the removal.
     pub(crate) fn forget(&mut self, key: StickyKey) {
         if let Some(client) = self.clients.remove(&key) {
+            self.unrecorded.remove(&key);
             self.deadlines.remove(&(client.deadline, key));
         }
     }

@@ -6,13 +6,15 @@ pub(crate) enum SyncState {
     /// The connection is not replicated. For an ECMP address, this state marks a long-lived
     /// connection that stays on its hashed server.
     Local,
-    /// The connection's open record has been requested but is not committed yet.
+    /// A successor would find the connection by its note, and no record is in flight (ADR-0066).
+    Noted,
+    /// Like `Noted`, but the open record has been requested.
     Requested,
     Committed,
     /// The connection is committed, but a close record may be in flight. [`FlowState::Leaving`]
     /// cannot track this, because a packet can revive the connection in the meantime.
     CloseRequested,
-    /// An earlier connection with this key is still committed, and this one is pending.
+    /// The key of a pending ECMP connection has a record that this ATM has not joined.
     Reopening,
     /// The connection went to its hashed server, and no record is in flight (ADR-0032).
     Hashed,
@@ -30,13 +32,17 @@ pub(crate) enum SyncState {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SyncEvent {
     OpenRequested,
+    /// The connection has got a note, or has replaced one that could go by hash.
+    Noted,
     /// The open record was rejected, or the queue was full. Also used if a record ends before this
     /// ATM has joined it.
     OpenRefused,
     /// The connection's own open record was committed.
     Opened,
     CloseRequested,
-    /// A close record was committed, and a new open record follows it.
+    /// A close record was committed, and the entry stays.
+    Closed,
+    /// The same for a pending ECMP connection, whose request is still in flight.
     Reopened,
     /// The key has a record, but the pending connection may not use it yet.
     RecordedWhilePending,
@@ -57,14 +63,20 @@ impl SyncState {
     pub(super) const fn after(self, event: SyncEvent) -> Self {
         match (event, self) {
             (SyncEvent::OpenRequested, Self::Hashed) => Self::Recording,
-            (SyncEvent::OpenRequested, Self::Local) => Self::Requested,
+            (SyncEvent::OpenRequested, Self::Noted) | (SyncEvent::Noted, Self::Recording) => {
+                Self::Requested
+            }
+            (SyncEvent::Noted, Self::Local | Self::Hashed)
+            | (SyncEvent::OpenRefused, Self::Requested)
+            | (SyncEvent::Closed, _) => Self::Noted,
             (SyncEvent::OpenRequested, _) if self.is_recorded() => Self::Reopening,
             (SyncEvent::OpenRefused, _) if self.relies_on_hashing() => Self::Hashed,
-            (SyncEvent::OpenRefused, _) | (SyncEvent::KeptAsHashed, Self::Hashed) => Self::Local,
+            (SyncEvent::OpenRefused, Self::Joining) | (SyncEvent::KeptAsHashed, Self::Hashed) => {
+                Self::Local
+            }
             (SyncEvent::Opened, Self::CloseRequested) => self,
             (SyncEvent::Opened | SyncEvent::Recorded, _) => Self::Committed,
             (SyncEvent::CloseRequested, _) if self.is_recorded() => Self::CloseRequested,
-            (SyncEvent::CloseRequested, Self::Recording) => Self::Requested,
             (SyncEvent::Reopened, _) => Self::Requested,
             (SyncEvent::RecordedWhilePending, _) => Self::Reopening,
             (SyncEvent::RecordedAsHashed, _) => Self::Joining,
@@ -79,14 +91,14 @@ impl SyncState {
         }
     }
 
-    /// Returns whether a record that opens or closes the connection may be in flight.
-    pub(crate) const fn is_in_flight(self) -> bool {
-        matches!(self, Self::Requested | Self::CloseRequested)
-    }
-
     /// Returns whether the next active ATM could find the connection's server only by hashing.
     pub(crate) const fn relies_on_hashing(self) -> bool {
         matches!(self, Self::Hashed | Self::Recording)
+    }
+
+    /// Returns whether the kernel may report the connection's packets, until it has a record.
+    pub(crate) const fn is_reported(self) -> bool {
+        self.relies_on_hashing() || matches!(self, Self::Noted | Self::Requested)
     }
 
     /// Returns whether the connection can end without a close record.
@@ -118,25 +130,27 @@ mod tests {
     use super::SyncEvent::*;
     use super::SyncState::{
         CloseRequested as X, Committed as C, Hashed as H, Joined as J, Joining as I, Local as L,
-        Recording as G, Reopening as O, Requested as R,
+        Noted as N, Recording as G, Reopening as O, Requested as R,
     };
 
     #[test]
     fn each_event_takes_each_state_to_the_one_in_the_table() {
-        let states = [L, H, G, R, C, X, O, J, I];
+        let states = [L, H, G, N, R, C, X, O, J, I];
         for (expected, event) in [
-            ([R, G, G, R, O, O, O, O, O], OpenRequested),
-            ([L, H, H, L, L, L, L, L, L], OpenRefused),
-            ([C, C, C, C, C, X, C, C, C], Opened),
-            ([L, H, R, R, X, X, X, X, X], CloseRequested),
-            ([R, R, R, R, R, R, R, R, R], Reopened),
-            ([O, O, O, O, O, O, O, O, O], RecordedWhilePending),
-            ([C, C, C, C, C, C, C, C, C], Recorded),
-            ([I, I, I, I, I, I, I, I, I], RecordedAsHashed),
-            ([J, J, J, J, J, J, J, J, J], Granted),
-            ([L, L, G, R, C, X, O, J, I], KeptAsHashed),
-            ([L, H, G, R, C, C, O, C, C], NewEpoch),
-            ([L, H, G, R, C, X, O, C, C], NewRole),
+            ([L, G, G, R, R, O, O, O, O, O], OpenRequested),
+            ([N, N, R, N, R, C, X, O, J, I], Noted),
+            ([L, H, H, N, N, C, X, O, J, L], OpenRefused),
+            ([C, C, C, C, C, C, X, C, C, C], Opened),
+            ([L, H, G, N, R, X, X, X, X, X], CloseRequested),
+            ([N; 10], Closed),
+            ([R; 10], Reopened),
+            ([O; 10], RecordedWhilePending),
+            ([C; 10], Recorded),
+            ([I; 10], RecordedAsHashed),
+            ([J; 10], Granted),
+            ([L, L, G, N, R, C, X, O, J, I], KeptAsHashed),
+            ([L, H, G, N, R, C, C, O, C, C], NewEpoch),
+            ([L, H, G, N, R, C, X, O, C, C], NewRole),
         ] {
             assert_eq!(states.map(|it| it.after(event)), expected, "{event:?}");
         }

@@ -58,8 +58,10 @@ pub enum Event {
     /// A connection was sent to its hashed server without waiting for a record. It also counts as
     /// opened.
     ConnectionHashed,
-    /// The kernel opened a connection. It also counts as hashed.
+    /// The kernel opened a connection.
     ConnectionOffloaded,
+    /// A note that the kernel had sent got no echo in time, and went to the Peer port.
+    EchoMissed,
     /// An entry was created for an unknown TCP connection at its hashed server. It also counts as
     /// opened.
     ConnectionAdopted,
@@ -109,6 +111,7 @@ impl Event {
         Self::ConnectionOpened,
         Self::ConnectionHashed,
         Self::ConnectionOffloaded,
+        Self::EchoMissed,
         Self::ConnectionAdopted,
         Self::ConnectionJoined,
         Self::PacketUntracked,
@@ -144,6 +147,7 @@ impl Event {
             Self::ConnectionOpened => "connection-opened",
             Self::ConnectionHashed => "connection-at-home",
             Self::ConnectionOffloaded => "connection-offloaded",
+            Self::EchoMissed => "echo-missed",
             Self::ConnectionAdopted => "connection-adopted",
             Self::ConnectionJoined => "connection-joined",
             Self::PacketUntracked => "packet-untracked",

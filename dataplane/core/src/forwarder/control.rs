@@ -70,6 +70,7 @@ impl Forwarder {
         if has_other_vips || !added.is_empty() {
             self.announcer.add_vips(&added, now);
         }
+        self.update_awaited(now);
     }
 
     /// Updates the IPv6 addresses of an interface; see [`Interface`](crate::Interface).
@@ -128,22 +129,26 @@ impl Forwarder {
     /// connection and begins announcing the VIPs. A lease whose epoch is older than the newest one
     /// seen is treated as `None`.
     pub fn set_lease(&mut self, lease: Option<Lease>, now: Instant, out: &mut impl Sink) {
+        let had_none = self.pipeline.gate.lease().is_none();
         match self.pipeline.gate.set(lease) {
+            LeaseChange::None if had_none && self.pipeline.gate.lease().is_some() => {
+                self.collect_again(now)
+            }
             LeaseChange::None => {}
             LeaseChange::Gone => {
                 self.offloader.restart(&mut self.pipeline.context());
                 self.pipeline.context().expect_switchover(now);
                 self.pipeline.drop_held(DropReason::NotActive, now, out);
-                let (affinity, cx) = &mut self.pipeline.split();
+                let cx = self.pipeline.context();
                 cx.flows.connections.timers_mut().stop();
-                affinity.exclusive.end_epoch(cx, |_| true, now);
                 cx.routing.table.forget_outliers();
+                self.collect_again(now);
             }
             LeaseChange::NewEpoch => {
                 self.offloader.restart(&mut self.pipeline.context());
                 self.pipeline.drop_held(DropReason::LeaseExpired, now, out);
+                self.collect_again(now);
                 let (affinity, cx) = &mut self.pipeline.split();
-                affinity.exclusive.end_epoch(cx, |_| true, now);
                 cx.flows.connections.begin_ownership(now);
                 affinity.moved_away = Accounts::default();
                 affinity.recorder.abandon_pass(now);
@@ -203,18 +208,11 @@ impl Forwarder {
                 self.pipeline.resolve(resolution, now, &mut out);
             }
         }
-        if !changes.is_empty() {
-            let counts = self.pipeline.flows.connections.counts_mut();
-            counts.backlog.note_commit(now);
-        }
         self.pipeline.queue_unresolved(out.unresolved);
     }
 
-    /// Reports that a connection's sync record was rejected or abandoned.
-    ///
-    /// If the connection was waiting for the record, it is dropped with its packets. If it is on
-    /// its hashed server, the request is retried. Otherwise it continues unreplicated. For an ECMP
-    /// address, the forwarding decision is made again instead.
+    /// Reports that the log has refused a connection's record, or for an ECMP address that the
+    /// request was abandoned. The request is repeated later, unless a packet was waiting for it.
     pub fn refuse(&mut self, key: ConnectionKey, now: Instant) {
         let (affinity, cx) = &mut self.pipeline.split();
         affinity.refuse(cx, Flow::from_key(&key), now);
@@ -285,6 +283,7 @@ impl Forwarder {
         let parts = flows.fragments.poll_timeout();
         [
             self.announcer.poll_timeout(gate.lease()),
+            self.offloader.echoes.missed.first().map(|_| Instant::BOOT),
             solicitation,
             parts,
             flows.switchover.poll_timeout(),
@@ -304,6 +303,7 @@ impl Forwarder {
     pub fn handle_timeout(&mut self, now: Instant, out: &mut impl Sink) {
         self.announce(now, out);
         self.retry_switchover(now, out);
+        self.receive_missed(now, out);
         self.pipeline.ask_for_resets(now, out);
         let cx = self.pipeline.context();
         if cx.routing.may_solicit() {

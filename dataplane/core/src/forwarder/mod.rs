@@ -2,7 +2,9 @@
 //! announcer, the pipeline or the host. `control` handles the replicated state and the clock.
 
 mod control;
+mod echoes;
 mod floating;
+mod notes;
 mod offload;
 pub(crate) mod replacement;
 mod switchover;
@@ -151,9 +153,9 @@ impl Forwarder {
         self.pipeline.routing.ifaces.iter().find_map(known)
     }
 
-    /// Returns the number of connections that are waiting for their sync record.
+    /// Returns the number of connections that are waiting for their note or record.
     pub const fn pending(&self) -> usize {
-        self.pipeline.flows.connections.counts().backlog.pending
+        self.pipeline.flows.connections.counts().pending
     }
 
     /// Returns the number of connections that went to their hashed server and have no committed
@@ -172,12 +174,9 @@ impl Forwarder {
 
     /// Returns the services whose `auto` scheduler currently works like `maglev`.
     pub fn hashing(&self, now: Instant) -> BTreeSet<VirtualServiceId> {
-        let backlog = &self.pipeline.flows.connections.counts().backlog;
-        let is_log_slow = backlog.is_log_slow(now);
         let services = self.pipeline.routing.table.services().iter();
         let hashing = services.filter(|service| {
-            service.hashing.role != AddressRole::None
-                && service.hashing.auto_hashes(is_log_slow, now)
+            service.hashing.role != AddressRole::None && service.hashing.auto_hashes(now)
         });
         hashing.map(|service| service.id).collect()
     }
@@ -196,7 +195,7 @@ impl Forwarder {
 
     /// Returns the last version of the hash table for which this ATM has recorded the ECMP
     /// connections that it knows.
-    pub const fn recorded_version(&self) -> Option<u32> {
+    pub fn recorded_version(&self) -> Option<u32> {
         self.pipeline.affinity.recorder.confirmed()
     }
 

@@ -10,7 +10,7 @@ use model::planted::{self, Bug};
 use super::Forwarder;
 use crate::Sink;
 use crate::flow::Flow;
-use crate::offload::{ClusterAddresses, Reported};
+use crate::offload::{ClusterAddresses, Reported, Waiting};
 
 impl Forwarder {
     /// Returns the addresses of the installed table whose packets must not bypass the forwarder.
@@ -58,11 +58,15 @@ impl Forwarder {
         if !may_report || !self.offloader.is_complete() {
             self.withdraw(maps, now, out);
         }
-        let (was_reporting, (affinity, cx)) =
-            (self.offloader.is_reporting(), &mut self.pipeline.split());
+        self.update_echoes(maps, now, out);
+        if self.offloader.has_loads() && self.pipeline.flows.connections.take_load_change() {
+            self.replay_reports(maps, now, out);
+            self.offloader.write_loads(&self.pipeline.context(), maps);
+        }
+        let was_reporting = self.offloader.is_reporting();
         let failures = self
             .offloader
-            .update(cx, &mut affinity.exclusive.in_doubt, maps, now);
+            .update(&mut self.pipeline.context(), maps, now);
         if was_reporting && !self.offloader.is_reporting() {
             self.replay_reports(maps, now, out);
         }
@@ -88,6 +92,7 @@ impl Forwarder {
             self.offloader.set_reporting(maps, false);
             self.replay_reports(maps, now, out);
         }
+        self.settle_echoes(|_| true, maps, now, out);
     }
 
     /// Updates the connection table for the packets that the kernel has reported, and returns
@@ -101,13 +106,23 @@ impl Forwarder {
                 affinity.exclusive.note_overflow(cx, any, now);
             }
         }
-        maps.read_reports(|report| {
-            if let Some(report) = Reported::parse(&self.pipeline.routing.table, report) {
-                if report.segment.opens && !report.is_reply {
-                    self.offloader.watch(report.flow.service());
-                }
-                self.pipeline.replay(&report, now, out);
+        let count = maps.read_reports(|report, noting| {
+            let Some(report) = Reported::parse(&self.pipeline.routing.table, report) else {
+                return noting.into_iter().for_each(|it| _ = maps.cancel(it.ticket));
+            };
+            if report.segment.opens && !report.is_reply {
+                self.offloader.watch(report.flow.service());
             }
-        })
+            if let Some(earlier) = self.offloader.echoes.waiting.remove(&report.flow) {
+                self.settle(&earlier, maps, now, out);
+            }
+            match noting {
+                Some(noting) => self.await_echo(report, noting, maps, now, out),
+                None => self.pipeline.replay(&report, now, out),
+            }
+        });
+        let is_over = |it: &Waiting| it.is_overdue(now) || !maps.is_waiting(it.noting.ticket);
+        self.settle_echoes(is_over, maps, now, out);
+        count
     }
 }

@@ -1,7 +1,5 @@
 //! Replaces the connection and sticky tables with those of a Raft snapshot, in slices.
 
-use std::collections::BTreeMap;
-
 use model::Instant;
 use model::connections::ecmp::RefSet;
 use model::connections::phase::Phase;
@@ -96,9 +94,15 @@ impl Forwarder {
     /// record is still in flight. These exceptions do not apply to connections that rely on their
     /// hashed server.
     ///
-    /// A connection in the snapshot is assigned the server given there. Its held packets are
+    /// A connection in the snapshot is assigned the server given there. All held packets are
     /// dropped, because an ATM that needs a snapshot is out of date and must not send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
+        if (with.step, with.next) == (0, 0) {
+            // The snapshot may give the IDs another meaning, and the voters still have the notes.
+            let (affinity, cx) = &mut self.pipeline.split();
+            affinity.give_up_if(cx, |_| true, DropReason::NotActive);
+            self.collect_again(now);
+        }
         let (affinity, cx) = &mut self.pipeline.split();
         self.offloader.restart(cx);
         if (with.step, with.next) == (0, 0) && cx.flows.connections.counts().unrecorded.len() > 0 {
@@ -109,11 +113,8 @@ impl Forwarder {
             }
         }
         if (with.step, with.next) == (0, 0) && cx.routing.table.has_ecmp {
-            // A snapshot contains no replies to this ATM's requests, so abandon the pending ECMP
-            // connections. It also does not show what other ATMs dropped, so postpone committing
-            // the hash table.
-            let shared = cx.ecmp_services();
-            affinity.give_up_if(cx, |id| shared.contains(&id), DropReason::NotActive);
+            // A snapshot contains no replies to this ATM's requests. It also does not show what
+            // other ATMs dropped, so postpone committing the hash table.
             affinity.recorder.abandon_pass(now);
             let services = cx.routing.table.services_mut().iter_mut();
             for service in services.filter(|it| it.hashing.is_ecmp()) {
@@ -121,10 +122,9 @@ impl Forwarder {
             }
         }
         while let Some(step) = STEPS.get(with.step) {
-            let (table, evicted) = (&mut cx.routing.table, &mut affinity.exclusive.evicted);
             if cx
                 .flows
-                .take_step(table, cx.counters, evicted, *step, with, now)
+                .take_step(&mut cx.routing.table, cx.counters, *step, with, now)
             {
                 (with.step, with.next) = (with.step + 1, 0);
             } else if cx.gate.check_lease(now).is_err() {
@@ -144,7 +144,6 @@ impl FlowTracker {
         &mut self,
         table: &mut ServiceTable,
         counters: &mut Counters,
-        evicted: &mut BTreeMap<Flow, Binding>,
         step: ReplaceStep,
         with: &mut Replacement,
         now: Instant,
@@ -156,7 +155,6 @@ impl FlowTracker {
             ReplaceStep::Sweep => {
                 ids.for_each(|id| connections.remove_unless_in(id, &with.table));
                 if is_last {
-                    evicted.retain(|flow, binding| with.table.get(&flow.key()) == Some(*binding));
                     // Drop this reference, so that the next step frees the snapshot slice by slice.
                     with.table = ConnectionTable::default();
                 }
@@ -168,11 +166,8 @@ impl FlowTracker {
                     let Some((key, record)) = with.connections.next() else {
                         return true;
                     };
-                    // Skip evicted connections, whose close records may follow the snapshot.
                     let flow = Flow::from_key(&key);
-                    if !evicted.contains_key(&flow) {
-                        self.assign(table, counters, &key, (record.binding, record.users), now);
-                    }
+                    self.assign(table, counters, &key, (record.binding, record.users), now);
                     if record.phase != Phase::Active
                         && let Some(id) = self.connections.find(flow)
                     {
@@ -226,9 +221,7 @@ impl FlowTracker {
         let id =
             found.or_else(|| connections.adopt(flow, table.protocol_of(flow), record, false, now));
         if let Some(id) = found.filter(|_| is_local) {
-            self.drop_held_of(counters, id, self.flow_labels(flow), DropReason::NotActive);
             self.connections.confirm(id, binding, now);
-            self.connections.set_binding(id, binding);
         } else if let Some(id) = found {
             connections.apply_ecmp(id, record, now);
             connections.restart_for_others(id, now);

@@ -1,7 +1,7 @@
 //! Derives the kernel's bindings from the connection table.
 //!
-//! The kernel reports the packets of an ordinary client's hashed connection. It leaves all others
-//! to the forwarder, until that has sent a packet of a steady connection.
+//! The kernel reports the packets of an ordinary client's hashed or noted connection. It leaves all
+//! others to the forwarder, until that has sent a packet of a steady connection.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -12,7 +12,6 @@ use dataplane_wire::ipv4;
 use model::ids::ServerId;
 
 use super::rules::ordinary_ingress;
-use crate::affinity::exclusive::InDoubt;
 use crate::conntrack::{Connection, Half};
 use crate::flow::{Direction, Flow};
 use crate::tracker::context::Context;
@@ -29,18 +28,23 @@ pub(super) struct Writes {
     keys: Vec<Key>,
     bindings: Vec<Binding>,
     removed: Vec<Key>,
+    /// The scope of the rules in effect.
+    scope: u16,
     /// Set if a key is unknown, because no table has had its service.
     pub(super) lacks_service: bool,
 }
 
 impl Writes {
+    pub(super) fn new(scope: u32) -> Self {
+        let [low, high, ..] = scope.to_le_bytes();
+        Self {
+            scope: u16::from_le_bytes([low, high]),
+            ..Self::default()
+        }
+    }
+
     /// Makes a binding agree with the connection table.
-    pub(super) fn rewrite(
-        &mut self,
-        cx: &Context<'_>,
-        in_doubt: &InDoubt,
-        half: Half,
-    ) -> Option<Offloaded> {
+    pub(super) fn rewrite(&mut self, cx: &Context<'_>, half: Half) -> Option<Offloaded> {
         let connections = &cx.flows.connections;
         let Some(tuple) = connections.journal.five_tuple(half) else {
             self.lacks_service = true;
@@ -52,12 +56,19 @@ impl Writes {
         };
         let entry = id.map(|id| &connections[id]);
         if let Some(entry) = entry
-            && let Some(iface) = reported_ingress(cx, in_doubt, entry, direction)
+            && let Some(iface) = reported_ingress(cx, entry, direction)
         {
-            self.push(half, &tuple, binding(entry, direction, iface, Mode::Report));
+            let mode = if entry.is_hashed() {
+                Mode::Report
+            } else {
+                Mode::Noted
+            };
+            let mut reported = binding(entry, direction, iface, mode);
+            reported.scope = self.scope.wrapping_sub((!entry.is_starting()).into());
+            self.push(half, &tuple, reported);
             return Some((entry.flow, entry.binding.server, direction));
         }
-        let is_taken = matches!(half, Half::Requests(flow) if is_taken(cx, in_doubt, flow, &tuple));
+        let is_taken = matches!(half, Half::Requests(flow) if is_taken(cx, flow, &tuple));
         match entry.is_some() || is_taken {
             true => self.push(half, &tuple, Binding::default()),
             false => self.removed.push((&tuple).into()),
@@ -69,7 +80,6 @@ impl Writes {
     pub(super) fn offer(
         &mut self,
         cx: &mut Context<'_>,
-        in_doubt: &InDoubt,
         flow: Flow,
         direction: Direction,
         iface: IfaceId,
@@ -80,7 +90,7 @@ impl Writes {
         let offloaded = (flow, entry.binding.server, direction);
         // A quiet binding must not replace one that reports. The kernel may just have reported the
         // SYN of another connection, whose handshake it would then hide.
-        if reported_ingress(cx, in_doubt, entry, direction).is_some() {
+        if reported_ingress(cx, entry, direction).is_some() {
             return Some(offloaded);
         }
         let is_own = cx.routing.ifaces.find_by_address(flow.client()).is_some();
@@ -108,34 +118,38 @@ impl Writes {
     }
 }
 
-/// Returns whether a key without an entry must still not open a connection in the kernel. It may
-/// be in doubt, or another service that has had the port may have a connection with its five-tuple.
-fn is_taken(cx: &Context<'_>, in_doubt: &InDoubt, flow: Flow, tuple: &FiveTuple) -> bool {
+/// Returns whether a key without an entry must still not open a connection in the kernel.
+/// Another service that has had the port may have a connection with its five-tuple.
+fn is_taken(cx: &Context<'_>, flow: Flow, tuple: &FiveTuple) -> bool {
     let (table, to) = (&cx.routing.table, tuple.destination);
     let owner = table.find_service(to.ip(), tuple.protocol, to.port());
     let owner = owner.map(|it| it.id);
     let mut others = table
         .former_services(to.ip(), tuple.protocol, to.port())
         .chain(owner);
-    in_doubt.contains(flow)
-        || others.any(|service| {
-            let other = Flow::new(flow.client(), flow.port(), service, flow.vip_port());
-            other != flow
-                && (cx.flows.connections.find(other).is_some() || in_doubt.contains(other))
-        })
+    others.any(|service| {
+        let other = Flow::new(flow.client(), flow.port(), service, flow.vip_port());
+        other != flow && cx.flows.connections.find(other).is_some()
+    })
 }
 
 /// Returns the interface on which the kernel forwards and reports a connection's packets, if it
 /// does.
-fn reported_ingress(
-    cx: &Context<'_>,
-    in_doubt: &InDoubt,
-    entry: &Connection,
-    direction: Direction,
-) -> Option<IfaceId> {
+fn reported_ingress(cx: &Context<'_>, entry: &Connection, direction: Direction) -> Option<IfaceId> {
     let table = &cx.routing.table;
-    let is_hashed = entry.is_unrecorded() && !in_doubt.contains(entry.flow);
-    (is_hashed && entry.suits_kernel() && may_bypass(table, entry)).then_some(())?;
+    let is_reported = match entry.is_hashed() {
+        true => !entry.is_leaving(),
+        // A tombstone keeps its bindings, which saves a write for each short connection.
+        false => {
+            entry.record.is_reported()
+                && !entry.waits()
+                && !entry.is_void()
+                && table.takes_notes(entry.flow.service())
+                && table.protocol_of(entry.flow) == Protocol::Tcp
+                && !cx.service(entry.flow).is_ok_and(|it| it.hashing.is_ecmp())
+        }
+    };
+    (is_reported && entry.suits_kernel() && may_bypass(table, entry)).then_some(())?;
     let iface = ordinary_ingress(cx.routing, entry.flow)?;
     match direction {
         Direction::ToServer => Some(iface),

@@ -2,31 +2,35 @@
 //! the connection table. Paths, routes and rules cache the forwarder's decisions.
 //!
 //! Invariant: the kernel opens connections only while it has a binding for every key that has an
-//! entry or is in doubt. Otherwise it would take a packet of such a key for a first one.
+//! entry. Otherwise it would take a packet of such a key for a first one.
 
 mod bindings;
 mod cache;
+mod echoes;
 mod paths;
 mod reports;
 mod routes;
 mod rules;
+mod turns;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dataplane_maps::Maps;
+use dataplane_maps::{Choice, Maps};
 use model::Instant;
 use model::ids::VirtualServiceId;
 
-use crate::affinity::exclusive::InDoubt;
 use crate::conntrack::{Change, Half};
 use crate::flow::Direction;
 use crate::table::services::ServiceTable;
 use crate::tracker::context::Context;
 use bindings::Writes;
+pub use echoes::EchoVoter;
+pub(crate) use echoes::{Echoes, Waiting};
 pub(crate) use paths::Paths;
 pub(crate) use reports::Reported;
+pub use reports::kept_notes;
 use routes::Routes;
 use rules::Rules;
 
@@ -67,6 +71,7 @@ enum Phase {
 pub(crate) struct Offloader {
     phase: Phase,
     pub(crate) paths: Paths,
+    pub(crate) echoes: Echoes,
     routes: Routes,
     rules: Rules,
     /// The bindings that the kernel lacks, and the time at which they are tried.
@@ -142,6 +147,7 @@ impl Offloader {
             is_busy.then_some(Instant::BOOT),
             (!self.unwritten.is_empty()).then_some(self.next_try),
             (!self.watched.is_empty()).then_some(self.next_review),
+            self.echoes.poll_timeout(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -158,31 +164,32 @@ impl Offloader {
         self.phase == Phase::Complete && self.unwritten.is_empty()
     }
 
+    /// Returns whether the kernel compares the servers' loads.
+    pub(crate) const fn has_loads(&self) -> bool {
+        self.rules.turns.has_loads()
+    }
+
+    pub(crate) fn write_loads(&self, cx: &Context<'_>, maps: &impl Maps) {
+        self.rules.turns.write_loads(0, &cx.flows.connections, maps);
+    }
+
     /// Writes the changes to the kernel. Returns the number of bindings that did not fit.
-    pub(crate) fn update(
-        &mut self,
-        cx: &mut Context<'_>,
-        in_doubt: &mut InDoubt,
-        maps: &impl Maps,
-        now: Instant,
-    ) -> usize {
+    pub(crate) fn update(&mut self, cx: &mut Context<'_>, maps: &impl Maps, now: Instant) -> usize {
         let (rules, routes) = (&mut self.rules.cache, &mut self.routes.cache);
         rules.remove_outdated(|key| maps.set_rule(key, None));
         routes.remove_outdated(|key| maps.set_route(key, None));
-        let Some(epoch) = self.advance(cx, in_doubt, maps, now) else {
-            (in_doubt.changed, cx.flows.connections.sticky_mut().changed) = (None, None);
+        let Some(epoch) = self.advance(cx, maps, now) else {
+            cx.flows.connections.sticky_mut().changed = None;
             self.watched.clear();
             return 0;
         };
         let mut changes = cx.flows.connections.journal.take();
-        let doubted = in_doubt.changed.replace(Vec::new()).into_iter().flatten();
-        changes.extend(doubted.map(|flow| Change::Binding(Half::Requests(flow))));
         if self.next_try <= now {
             let due = std::iter::from_fn(|| self.unwritten.pop_first());
             changes.extend(due.take(LOAD_SLICE).map(Change::Binding));
         }
         self.invalidate(cx, &changes, maps, now);
-        let failures = self.write_bindings(cx, in_doubt, &changes, maps, now);
+        let failures = self.write_bindings(cx, &changes, maps, now);
         self.write_rules(cx, &changes, maps, now);
         maps.set_scopes(self.rules.cache.scope(), self.routes.cache.scope());
         maps.enable(Some(epoch));
@@ -191,13 +198,7 @@ impl Offloader {
 
     /// Takes the next step towards [`Phase::Complete`]. Returns the epoch of the bindings, if the
     /// kernel may have any.
-    fn advance(
-        &mut self,
-        cx: &mut Context<'_>,
-        in_doubt: &InDoubt,
-        maps: &impl Maps,
-        now: Instant,
-    ) -> Option<u64> {
+    fn advance(&mut self, cx: &mut Context<'_>, maps: &impl Maps, now: Instant) -> Option<u64> {
         if self.phase == Phase::Clearing {
             maps.enable(None);
             maps.clear_some_bindings().then_some(())?;
@@ -208,7 +209,6 @@ impl Offloader {
         if self.phase == Phase::Empty {
             connections.journal.restart(true);
             connections.journal.push(Change::Routes);
-            self.unwritten = in_doubt.keys().map(Half::Requests).collect();
             self.phase = Phase::Loading(0);
         }
         if let Phase::Loading(next) = self.phase {
@@ -249,32 +249,28 @@ impl Offloader {
         let sticky = cx.flows.connections.sticky_mut();
         let clients = sticky.changed.replace(Vec::new());
         for client in clients.into_iter().flatten() {
-            // A sweep must see each connection that has relied on the rule.
-            if self.rules.check_client(cx, client, maps) {
-                self.set_reporting(maps, false);
-            }
+            self.rules.check_client(cx, client, maps);
         }
     }
 
     fn write_bindings(
         &mut self,
         cx: &mut Context<'_>,
-        in_doubt: &InDoubt,
         changes: &[Change],
         maps: &impl Maps,
         now: Instant,
     ) -> usize {
-        let mut writes = Writes::default();
+        let mut writes = Writes::new(self.rules.cache.scope());
         for change in changes {
             let used = match *change {
                 Change::Binding(half) => {
                     self.unwritten.remove(&half);
-                    writes.rewrite(cx, in_doubt, half)
+                    writes.rewrite(cx, half)
                 }
                 Change::Forwarded(flow, direction, iface) => {
-                    writes.offer(cx, in_doubt, flow, direction, iface)
+                    writes.offer(cx, flow, direction, iface)
                 }
-                Change::Hashed(_) | Change::Neighbour(_) | Change::Table | Change::Routes => None,
+                Change::Opened(_) | Change::Neighbour(_) | Change::Table | Change::Routes => None,
             };
             if let Some((flow, server, direction)) = used {
                 self.paths
@@ -302,10 +298,35 @@ impl Offloader {
     ) {
         // Copying a table of slots takes a third of a millisecond.
         let mut tables_left = 1;
-        for change in changes {
-            if let Change::Hashed(flow) = *change {
-                self.watched.insert(flow.service());
-                self.rules.add(cx, flow, &mut tables_left, maps, now);
+        let opened = changes.iter().filter_map(|change| match change {
+            Change::Opened(flow) => Some(*flow),
+            Change::Binding(_)
+            | Change::Forwarded(..)
+            | Change::Neighbour(_)
+            | Change::Table
+            | Change::Routes => None,
+        });
+        // A cycle that is made below begins after these picks.
+        (opened.clone()).for_each(|flow| self.rules.turns.skip(flow.service(), maps));
+        for flow in opened {
+            let Ok(service) = cx.service(flow) else {
+                continue;
+            };
+            let (id, share) = (service.id, service.share.clone());
+            let is_noted = service.opens_with_note() && self.echoes.written.is_some();
+            let is_hashed = cx
+                .flows
+                .connections
+                .get(flow)
+                .is_some_and(|it| it.is_hashed());
+            if is_noted || is_hashed {
+                self.watched.insert(id);
+                if self.rules.add(cx, flow, &mut tables_left, maps, now) == Some(Choice::ByTurn) {
+                    for direction in [Direction::ToServer, Direction::ToClient] {
+                        let all = share.iter().map(|it| (id, it.0, direction));
+                        all.for_each(|path| self.paths.add(cx, path, maps, now));
+                    }
+                }
             }
         }
         if !self.watched.is_empty() && self.next_review <= now {

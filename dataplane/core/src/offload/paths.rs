@@ -124,10 +124,12 @@ fn path(cx: &mut Context<'_>, key: PathKey, now: Instant) -> Option<Path> {
     let service = table.service_of(VirtualServiceId(key.service)).ok()?;
     let (vip, server) = (service.vip, table.server(id).ok()?);
     (table.is_vip(vip) && (table.roles.has_all() || table.serves(vip))).then_some(())?;
-    let opens = service.hashing.opens_by_hash(now)
+    cx.gate.awaited.binary_search(&vip).err()?;
+    let by_hash = service.hashing.opens_by_hash(now)
         && service.hashing.is_lasting(id)
-        && service.is_certain_to_take(id, now)
         && server.source.is_none();
+    let with_note = service.opens_with_note() && !cx.flows.connections.is_flooded(service.id);
+    let opens = (by_hash || with_note) && service.is_certain_to_take(id, now);
     let mut path = Path {
         has_replies: server.method == ForwardingMethod::Nat || server.uses_snat,
         // The forwarder checks each packet of a closing connection against the client's limit.

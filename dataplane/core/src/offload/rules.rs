@@ -1,7 +1,7 @@
 //! The rules by which the kernel opens connections, and their tables of slots.
 //!
-//! Invariant: with a path that may open, a rule gives the server to which the forwarder would send
-//! a first packet at once, and without a record.
+//! Invariant: with a path that may open, a rule gives a server to which the forwarder would send a
+//! first packet. It needs a note unless the forwarder would send it at once.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,9 +14,10 @@ use model::{Instant, Prefix};
 
 use super::bindings::protocol_number;
 use super::cache::{Cache, uniform_length};
+use super::turns::Turns;
 use crate::flow::Flow;
 use crate::routing::Routing;
-use crate::scheduler::Lookup;
+use crate::scheduler::{Lookup, Picker};
 use crate::table::services::{CompiledService, ServiceTable};
 use crate::tracker::context::Context;
 use crate::{IfaceId, nat};
@@ -41,10 +42,11 @@ pub(super) struct Rules {
     /// The number of each table in the kernel, by the IDs of the two lookup tables that it keeps.
     tables: BTreeMap<[usize; 2], (u16, [Lookup; 2])>,
     unused_tables: Vec<u16>,
+    pub(super) turns: Turns,
 }
 
 impl Rules {
-    /// Lets the kernel open the connections that are like this one.
+    /// Lets the kernel open the connections that are like this one. Returns how, if that is new.
     pub(super) fn add(
         &mut self,
         cx: &Context<'_>,
@@ -52,47 +54,62 @@ impl Rules {
         tables_left: &mut u32,
         maps: &impl Maps,
         now: Instant,
-    ) -> Option<()> {
+    ) -> Option<Choice> {
         let (table, client, port) = (&cx.routing.table, flow.client(), flow.vip_port());
         let service = cx.service(flow).ok()?;
-        let (kind, iface) = (service.hashing.rule()?, ordinary_ingress(cx.routing, flow)?);
+        let (iface, is_noted) = (
+            ordinary_ingress(cx.routing, flow)?,
+            service.opens_with_note(),
+        );
+        let mask = cx.flows.connections.sticky().mask(service.id);
         let length = network_length(cx.routing, service, client);
-        let network = Prefix::new(client, length.max(kind.client_mask().map_or(0, |it| it.0)));
+        let network = Prefix::new(client, length.max(mask.unwrap_or(0)));
         let key = (service.id, network, port);
         // If a port has moved, a packet may belong to its former service.
         let mut former = table.former_services(service.vip, service.protocol, port);
         let is_wanted = !self.cache.entries.contains_key(&key)
-            && service.hashing.opens_by_hash(now)
+            && (is_noted || service.hashing.opens_by_hash(now))
             && service.max_per_client.is_none()
             && (service.allow.is_empty() || service.allow.contains(client))
             && service.ports.contains(port)
             && former.next().is_none()
-            && !shares_replies(table, service, flow);
+            && !shares_replies(table, service, flow, now);
         is_wanted.then_some(())?;
-        let (choice, target) = match kind {
-            HashRule::Client(_) => (Choice::ByClient, sticky_server(cx, flow)?.0),
-            HashRule::Address => (Choice::ByAddress, self.table(service, tables_left, maps)?),
-            HashRule::AddressAndPort => (
-                Choice::ByAddressAndPort,
-                self.table(service, tables_left, maps)?,
-            ),
-        };
-        let rule = Rule {
+        let mut rule = Rule {
             service: service.id.0,
-            target,
-            choice,
             iface: iface.0,
-            zero: [0; 2],
+            is_noted,
+            ..Rule::default()
+        };
+        let mut slots = |lookups| self.table(lookups, tables_left, maps);
+        (rule.choice, rule.target) = match service.own_picker() {
+            _ if !is_noted => match service.hashing.rule()? {
+                HashRule::Client(_) => return None,
+                HashRule::Address => (Choice::ByAddress, slots(service.hashing.lookups())?),
+                HashRule::AddressAndPort => {
+                    (Choice::ByAddressAndPort, slots(service.hashing.lookups())?)
+                }
+            },
+            _ if mask.is_some() => (Choice::ByClient, sticky_server(cx, flow)?.0),
+            Picker::Sh(lookup) => (Choice::ByAddress, slots([lookup; 2])?),
+            Picker::Maglev(lookup) => (Choice::ByAddressAndPort, slots([lookup; 2])?),
+            Picker::Wrr(_) | Picker::Wlc(_) => {
+                let cycle = self.turns.of(cx, service, tables_left, maps)?;
+                (rule.turns, rule.first_load, rule.loads) =
+                    (cycle.len, cycle.first_load, cycle.loads);
+                (Choice::ByTurn, cycle.table)
+            }
         };
         let to = (service.vip, protocol_number(service.protocol), port);
         let write = |key: &_, rule: Option<&_>| maps.set_rule(key, rule);
         self.cache.add(key, to, network, rule, write);
-        Some(())
+        Some(rule.choice)
     }
 
     /// Ends all rules, and removes the tables of slots that no service has any more.
     pub(super) fn flush(&mut self, table: &ServiceTable, maps: &impl Maps) {
         self.cache.flush();
+        self.turns = Turns::default();
         let mut old = std::mem::take(&mut self.tables);
         for service in table.services() {
             let ids = service.hashing.lookups().map(Lookup::id);
@@ -104,39 +121,30 @@ impl Rules {
         }
     }
 
-    /// Removes a sticky client's rules if its server has changed. Returns whether there were any.
-    pub(super) fn check_client(
-        &mut self,
-        cx: &Context<'_>,
-        key: StickyKey,
-        maps: &impl Maps,
-    ) -> bool {
-        let service = cx.routing.table.service_of(key.service).ok();
-        let Some(mask) = service.and_then(|it| it.hashing.rule()?.client_mask()) else {
-            return false;
+    /// Removes a sticky client's rules if its server has changed.
+    pub(super) fn check_client(&mut self, cx: &Context<'_>, key: StickyKey, maps: &impl Maps) {
+        let Some(mask) = cx.flows.connections.sticky().mask(key.service) else {
+            return;
         };
-        let network = Prefix::new(key.client, mask.0);
+        let network = Prefix::new(key.client, mask);
         let last = Prefix::new(network.last(), u8::MAX);
         let server = sticky_server(cx, Flow::new(key.client, 0, key.service, 0));
         let own = (key.service, network, 0)..=(key.service, last, u16::MAX);
         let entries = &mut self.cache.entries;
         let wrong = entries.extract_if(own, |_, (_, rule)| Some(ServerId(rule.target)) != server);
-        let mut had_any = false;
         for (_, (clients, _)) in wrong {
             maps.set_rule(&clients, None);
-            had_any = true;
         }
-        had_any
     }
 
-    /// Returns the number of a service's table of slots, and writes it if the kernel lacks it.
+    /// Returns the number of the table on which two lookups agree, and writes it if the kernel
+    /// lacks it.
     fn table(
         &mut self,
-        service: &CompiledService,
+        [current, next]: [&Lookup; 2],
         left: &mut u32,
         maps: &impl Maps,
     ) -> Option<u16> {
-        let [current, next] = service.hashing.lookups();
         let ids = [current.id(), next.id()];
         if let Some((number, _)) = self.tables.get(&ids) {
             return Some(*number);
@@ -207,17 +215,35 @@ fn network_length(routing: &Routing, service: &CompiledService, client: IpAddr) 
     all.max().unwrap_or(0)
 }
 
-/// Returns the server to which a sticky client's new connections go without a record.
+/// Returns a sticky client's server, if the log has it. The forwarder serves the further services
+/// of a sticky group, because a change names only the first.
 fn sticky_server(cx: &Context<'_>, flow: Flow) -> Option<ServerId> {
-    let server = cx.service(flow).ok()?.hashing.stable(flow);
-    server.filter(|it| cx.flows.connections.sticky().is_recorded(flow, *it))
+    let sticky = cx.flows.connections.sticky();
+    let key = sticky.key(flow).filter(|it| it.service == flow.service())?;
+    sticky
+        .server_of(key)
+        .filter(|it| sticky.has_record(key, *it))
 }
 
 /// Returns whether a server's replies could also be those of another service's untracked
 /// connection, which [`nat::may_be_taken`] then avoids.
-fn shares_replies(table: &ServiceTable, service: &CompiledService, flow: Flow) -> bool {
-    let servers = service.hashing.agreed().current.iter();
-    let replies = servers.filter_map(|it| nat::reverse_key(table, flow, it.server.into()));
-    let mut others = replies.flat_map(|reply| table.reply_sources.candidates(reply));
-    others.any(|(other, _)| other.service() != service.id)
+fn shares_replies(
+    table: &ServiceTable,
+    service: &CompiledService,
+    flow: Flow,
+    now: Instant,
+) -> bool {
+    let hashed = service.hashing.agreed().current.iter().map(|it| it.server);
+    let noted = service
+        .offering
+        .iter()
+        .filter(|_| service.opens_with_note());
+    let servers = hashed.chain(noted.copied());
+    let replies = servers.filter_map(|it| nat::reverse_key(table, flow, it.into()));
+    let others = replies.flat_map(|reply| table.reply_sources.candidates(reply));
+    let mut others = others.filter_map(|(other, _)| table.service_of(other.service()).ok());
+    let may_be_untracked = |it: &CompiledService| {
+        !service.opens_with_note() || (it.hashing.has_hashed() && it.hashing.expects_unknown(now))
+    };
+    others.any(|it| it.id != service.id && may_be_untracked(it))
 }

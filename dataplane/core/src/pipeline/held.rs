@@ -1,4 +1,4 @@
-//! Sends or drops the packets that waited for their connection's sync record, and counts them.
+//! Sends or drops the packets that waited for their connection's note or record, and counts them.
 
 use model::Instant;
 
@@ -71,7 +71,7 @@ impl Pipeline {
 }
 
 impl FlowTracker {
-    /// Sends a connection's held packets in arrival order, now that its record is committed.
+    /// Sends a connection's held packets in arrival order, now that a majority knows of it.
     pub(crate) fn release<S: Sink>(
         &mut self,
         routing: &mut Routing,

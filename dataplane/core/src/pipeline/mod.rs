@@ -125,6 +125,7 @@ impl Pipeline {
             if let Err(
                 DropReason::NoService
                 | DropReason::NoServer
+                | DropReason::ServersFull
                 | DropReason::NoConnection
                 | DropReason::ClientFull
                 | DropReason::NatCollision,

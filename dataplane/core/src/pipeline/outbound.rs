@@ -75,14 +75,15 @@ impl Pipeline {
         let (table, connections) = (&cx.routing.table, &cx.flows.connections);
         connections.counts().admit(service, has_evicted)?;
         connections.admit_pending(service)?;
+        affinity.exclusive.notes.admit()?;
         let (exclusive, port) = (&mut affinity.exclusive, segment.source_port);
         let (nat, end) = (&mut exclusive.nat, (to, segment.destination_port));
         let (flow, displaced) =
             nat.allocate_snat_port(table, connections, service, end, port, now)?;
-        // The port must be unique in the cluster, so the packet always waits for the sync record.
+        // The port must be unique in the cluster, so the packet always waits for its note.
         let opening = Opening {
             binding,
-            record: SyncState::Requested,
+            record: SyncState::Noted,
             holds: true,
             before: None,
             displaced,

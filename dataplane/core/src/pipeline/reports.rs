@@ -7,12 +7,11 @@ use model::Instant;
 use model::ids::ServerId;
 
 use super::Pipeline;
-use crate::affinity::exclusive::collides;
-use crate::conntrack::{Change, Half};
+use crate::affinity::exclusive::{KernelNote, collides};
 use crate::flow::Flow;
 use crate::offload::Reported;
 use crate::transport::Segment;
-use crate::{Event, Sink, nat};
+use crate::{Event, Sink};
 
 impl Pipeline {
     pub(crate) fn replay(&mut self, report: &Reported, now: Instant, out: &mut impl Sink) {
@@ -29,6 +28,7 @@ impl Pipeline {
             None if segment.opens => return self.replay_first(report, is_bound, now, out),
             // The entry was removed while the kernel still had its binding.
             None if segment.resets() => return cx.note_untracked(flow, false, now),
+            None if !cx.service(flow).is_ok_and(|it| it.hashing.has_hashed()) => return,
             None => known = self.adopt(flow, server, None, now),
             // The kernel has opened a connection just before it was told of this entry.
             Some(_) if report.is_new => self.rebind(flow, server),
@@ -37,12 +37,34 @@ impl Pipeline {
         let Some(id) = known else {
             return self.context().note_untracked(flow, true, now);
         };
-        if self.flows.connections[id].usable_binding() == Ok(server.into()) {
+        if self.flows.connections[id]
+            .usable_binding()
+            .map(|it| it.server)
+            == Ok(server)
+        {
             self.flows.connections.inherit(id);
             match report.is_reply {
                 true => self.flows.touch_reverse(id, segment, now),
                 false => self.replay_request(id, segment, now),
             }
+        }
+    }
+
+    /// Like [`replay`](Self::replay), for a SYN that the kernel has noted.
+    pub(crate) fn replay_noted(
+        &mut self,
+        note: &KernelNote<'_>,
+        now: Instant,
+        out: &mut impl Sink,
+    ) {
+        let (affinity, cx) = &mut self.split();
+        let known = affinity.exclusive.follow_kernel(cx, note, now, out);
+        if let Some(id) = known.filter(|id| note.is_sent && !cx.flows.connections[*id].waits()) {
+            if !cx.flows.connections[id].is_open() {
+                cx.flows.connections.restart_age(id, now);
+                cx.counters.count_event(Event::ConnectionReopened);
+            }
+            self.replay_request(id, note.segment, now);
         }
     }
 
@@ -88,11 +110,7 @@ impl Pipeline {
         cx.track(id, segment, Duration::ZERO, now);
     }
 
-    /// Has the bindings that the kernel has inserted for a connection corrected or removed.
     pub(crate) fn rebind(&mut self, flow: Flow, server: ServerId) {
-        let replies = nat::reverse_key(&self.routing.table, flow, server.into()).map(Half::Replies);
-        for half in std::iter::once(Half::Requests(flow)).chain(replies) {
-            self.flows.journal(Change::Binding(half));
-        }
+        self.context().rebind((flow, server.into()));
     }
 }

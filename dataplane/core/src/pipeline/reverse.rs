@@ -9,7 +9,6 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use super::Pipeline;
 use super::emitter::Piece;
-use crate::affinity::exclusive::records::record_reuse;
 use crate::affinity::schedule;
 use crate::flow::{Direction, Flow, ReverseKey};
 use crate::fragments::part::{FragmentInfo, FragmentKind};
@@ -137,9 +136,8 @@ impl Pipeline {
             && self.routing.came_from_server(server, packet.frame)
             && !self.is_ecmp(flow)
             && (self.permit_for((flow.service(), server), packet, out)).is_ok_and(|mut permit| {
-                let (affinity, cx) = &mut self.split();
-                let evicted = affinity.exclusive.evict(cx, id, packet.now, &mut permit);
-                evicted.is_ok()
+                self.flows.evict(id, packet.now, &mut permit);
+                true
             })
     }
 
@@ -216,6 +214,9 @@ impl Pipeline {
             && !routing.is_atm_address(key.peer)
             && !routing.is_spoofed(key.server, frame);
         drop(candidates);
+        if is_reply && self.gate.awaits_notes() {
+            return Some(self.relay_packet(packet, fenced, out));
+        }
         let atms = &routing.ifaces.get(frame.iface).atms;
         atms.relay_to(frame.link.source, key.peer)
             .filter(|_| is_reply)?;
@@ -256,7 +257,7 @@ impl Pipeline {
     ) -> Outcome {
         let permit = &mut self.permit_for((flow.service(), server), packet, out)?;
         let (outbound, now) = (self.routing.table.is_outbound(flow), packet.now);
-        let (mut binding, mut is_local) = (server.into(), false);
+        let (mut binding, mut is_local, mut was_open) = (server.into(), false, true);
         if let Some(id) = id {
             let connections = &mut self.flows.connections;
             connections.inherit(id);
@@ -265,6 +266,7 @@ impl Pipeline {
                 return self.hold(id, packet);
             }
             (binding, is_local) = (connections[id].usable_binding()?, connections[id].is_local);
+            was_open = connections[id].is_open();
             match segment {
                 Some(segment) if outbound => {
                     connections.check_sequence(id, segment.kind, segment.sequence, now);
@@ -285,8 +287,10 @@ impl Pipeline {
         if let Some(id) = id {
             if !outbound {
                 self.offer(id, Direction::ToClient, packet);
-            } else if self.flows.connections[id].is_starting()
-                && record_reuse(&mut self.context(), id, true, packet, permit)?
+            } else if !was_open
+                && self.flows.connections[id].is_starting()
+                && let (affinity, cx) = &mut self.split()
+                && affinity.exclusive.reuse(cx, id, packet, permit)?
             {
                 return Ok(Verdict::Held);
             }

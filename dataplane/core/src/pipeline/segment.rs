@@ -11,7 +11,6 @@ use crate::affinity::Decision;
 use crate::affinity::ecmp::records::Wait;
 use crate::affinity::ecmp::{self, Intent};
 use crate::affinity::exclusive::Opening;
-use crate::affinity::exclusive::records::{record_reuse, stick_again};
 use crate::conntrack::Connection;
 use crate::flow::{Direction, Flow};
 use crate::frame::Packet;
@@ -119,14 +118,16 @@ impl Pipeline {
             return self.time_exceeded(packet, permit);
         }
         if let Some(id) = exclusive_id {
-            let entry = &self.flows.connections[id];
-            if entry.is_starting() || (is_syn && entry.record.is_in_flight()) {
-                let cx = &mut self.context();
-                if record_reuse(cx, id, was_open, packet, permit)? {
+            let (affinity, cx) = &mut self.split();
+            let is_reused = !was_open && cx.flows.connections[id].is_starting();
+            if is_reused || (is_syn && affinity.exclusive.is_unprotected(cx, id)) {
+                if affinity.exclusive.reuse(cx, id, packet, permit)? {
                     return Ok(Verdict::Held);
                 }
             } else if is_syn {
-                stick_again(&mut self.context(), flow, target.binding, now, permit)?;
+                affinity
+                    .exclusive
+                    .stick_again(cx, (flow, target.binding.server), now, permit);
             }
         }
         if let Some(id) = target.id.filter(|_| target.may_offload) {
@@ -208,8 +209,6 @@ impl Pipeline {
         if packet.frame.is_local() {
             self.flows.connections.set_local(id);
         }
-        let sticky = self.flows.connections.sticky_mut();
-        sticky.set(flow, opening.binding.server, false, true, packet.now);
         match opening.holds {
             true => Ok(Verdict::Held),
             false => self.transmit(packet, &path, Piece::WithHeader, permit),

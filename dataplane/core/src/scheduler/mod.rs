@@ -127,6 +127,22 @@ impl Picker {
         }
     }
 
+    /// Returns the turns that the kernel may repeat for `wrr`, and for the ties of `wlc`.
+    pub(crate) fn cycle(&self, most: usize) -> Option<Vec<ServerId>> {
+        match self {
+            Self::Wrr(wrr) => wrr.cycle(most),
+            Self::Wlc(wlc) => wlc.turns.restarted().cycle(most),
+            Self::Maglev(_) | Self::Sh(_) => None,
+        }
+    }
+
+    /// Follows a pick of the kernel.
+    pub(crate) fn charge(&mut self, server: ServerId) {
+        if let Self::Wrr(wrr) = self {
+            wrr.charge(server);
+        }
+    }
+
     /// Picks a server other than `picked`, if there is one.
     pub(crate) fn pick_another(
         &mut self,

@@ -4,6 +4,9 @@
 use model::SharedList;
 use model::ids::ServerId;
 
+/// Limits the time to work out a cycle to about half a millisecond.
+const STEPS_MAX: usize = 1 << 18;
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wrr {
     turns: SharedList<WrrServer>,
@@ -58,6 +61,37 @@ impl Wrr {
         self.pick_among(|_, _| true)
     }
 
+    /// Returns the scheduler with these weights that has made no pick.
+    pub(super) fn restarted(&self) -> Self {
+        let mut fresh = self.clone();
+        fresh.turns.iter_mut().for_each(|turn| turn.current = 0);
+        fresh
+    }
+
+    /// Takes a turn that the kernel has given to `server`.
+    pub(super) fn charge(&mut self, server: ServerId) {
+        let total: i64 = self.weights().map(|it| it.1).sum();
+        if self.weights().any(|it| it.0 == server) {
+            for turn in self.turns.iter_mut() {
+                turn.current += turn.weight - total * i64::from(turn.server == server);
+            }
+        }
+    }
+
+    /// Returns the next picks that have each server as often as its weight says, if there are at
+    /// most `most`. They repeat for ever.
+    pub(super) fn cycle(&self, most: usize) -> Option<Vec<ServerId>> {
+        let weights = || self.weights().map(|it| it.1);
+        let divisor = weights().reduce(greatest_common_divisor)?;
+        let len = usize::try_from(weights().sum::<i64>() / divisor).ok();
+        let len = len.filter(|len| *len <= most && len * self.turns.len() <= STEPS_MAX)?;
+        let credits = |it: &Self| Vec::from_iter(it.turns.iter().map(|turn| turn.current));
+        let mut later = self.clone();
+        let picks = Vec::from_iter((0..len).filter_map(|_| later.pick()));
+        // The credits from other weights take some picks to even out.
+        (credits(&later) == credits(self)).then_some(picks)
+    }
+
     /// Returns the next server among the candidates. The others keep their credit.
     pub(super) fn pick_among(
         &mut self,
@@ -79,6 +113,13 @@ impl Wrr {
         let best = best?;
         best.current = best.current.saturating_sub(total);
         Some(best.server)
+    }
+}
+
+const fn greatest_common_divisor(one: i64, other: i64) -> i64 {
+    match other {
+        0 => one,
+        _ => greatest_common_divisor(other, one % other),
     }
 }
 

@@ -5,13 +5,14 @@ use std::net::IpAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use conf::{ForwardingMethod, Ports, Protocol, Replication};
+use conf::{ForwardingMethod, Ports, Protocol};
 use model::Prefix;
 use model::ha::ownership::AddressRole;
 use model::hashing::Hashing;
 use model::health::{CheckTarget, HOST};
 use model::ids::{Epoch, ServerId};
 use model::level::Level;
+use model::notes::Stamp;
 use model::state::{ServiceEntry, State};
 
 use crate::{ForwardingTable, IfaceId, NetworkSet, NextHop, RealServer, Roles, VirtualService};
@@ -44,8 +45,8 @@ impl HostView {
 }
 
 impl ForwardingTable {
-    /// Lets this ATM's own addresses do without the log. New connections are recorded later, and
-    /// avoid the `failing` targets if another server is left.
+    /// Makes the new connections of this ATM's own addresses avoid the `failing` targets, if
+    /// another server is left. The stalled log cannot say so.
     fn bypass_log(&mut self, state: &State, failing: &BTreeSet<CheckTarget>) {
         self.roles.bypasses_log = true;
         for service in &mut self.services {
@@ -53,9 +54,6 @@ impl ForwardingTable {
             let settings = state.catalog().settings(service.id);
             if !is_own || settings.is_none_or(|it| it.waits_for_log) {
                 continue;
-            }
-            if service.replication == Replication::Quorum {
-                service.replication = Replication::Async;
             }
             let name = state.catalog().offered_as(service.id);
             let of_service = failing.iter().filter(|it| {
@@ -87,6 +85,13 @@ impl ForwardingTable {
             .filter(|host| host.silent)
             .map(|host| host.host.to_string())
             .collect();
+        // A fork shares nothing, and its records are worth less than notes.
+        let shared_hosts = BTreeSet::from_iter(state.shared_hosts().filter(|_| !state.is_fork));
+        let shared = state
+            .services()
+            .values()
+            .filter(|it| shared_hosts.contains(&it.virtual_host));
+        let shared_vips = BTreeSet::from_iter(shared.map(|it| it.vip));
         // A service has the same list on each of its VIPs.
         let mut indexed = BTreeMap::new();
         let mut index_networks = |networks: &[Prefix]| {
@@ -127,8 +132,13 @@ impl ForwardingTable {
                 replication: settings
                     .map(|service| service.replication)
                     .unwrap_or_default(),
+                needs_quorum: settings.is_some_and(|service| service.waits_for_log),
+                is_shared: shared_vips.contains(&entry.vip),
+                has_retired: state.has_retired(id),
                 silent: silent_host || settings.is_some_and(|service| service.silent),
                 max_per_client: settings.and_then(|service| service.max_per_client),
+                limits: (state.catalog().server_group(id))
+                    .map_or_else(Default::default, |it| it.limits.clone()),
                 allow,
                 former_allow: index_networks(&entry.former_allow),
                 slow_start,
@@ -161,6 +171,13 @@ impl ForwardingTable {
         let mut vips: BTreeSet<IpAddr> = services.iter().map(|service| service.vip).collect();
         vips.extend(servers.iter().filter_map(|server| server.source));
         let outbound = services.iter().filter(|service| service.outbound);
+        let retired = state.usage().hashed_servers_in_use();
+        let retired = retired.filter(|(id, _)| {
+            state
+                .services()
+                .get(id)
+                .is_some_and(ServiceEntry::is_outbound)
+        });
         let live = state.connections().counts().keys();
         let has_outbound = outbound.clone().next().is_some();
         let live = live.take_while(|_| has_outbound).filter(|(service, _)| {
@@ -170,6 +187,7 @@ impl ForwardingTable {
         let snat_servers: BTreeSet<ServerId> = outbound
             .flat_map(|service| service.offering.iter().copied())
             .chain(live.map(|(_, server)| *server))
+            .chain(retired.flat_map(|(_, set)| set.iter().map(|it| it.server)))
             .collect();
         let needs_gateway = |server: &RealServer| {
             let by_nat = server.method == ForwardingMethod::Nat && server.source.is_none();
@@ -266,6 +284,12 @@ impl ForwardingTable {
             connections_max: pool.num_connections as usize,
             connection_timeout: pool.connection_timeout,
             replicates_phases: state.level() >= Level::SECOND,
+            is_fork: state.is_fork,
+            stamp: state.has_notes().then(|| Stamp {
+                epoch: leases.last_owner_epoch(),
+                generation: state.generation(),
+                serial: 0,
+            }),
             longest_silence: host.longest_silence,
             awaiting_firewall: Default::default(),
             hash_tables: Vec::new(),

@@ -21,10 +21,6 @@ use crate::{ForwardingTable, RealServer, VirtualService};
 /// burst of 64. It stays busy until the bucket has refilled.
 const QUIET_INTERVAL: Duration = Duration::from_millis(50);
 const QUIET_BURST: u32 = 64;
-/// A quiet service takes turns for one connection a second, after a burst of 300, and hashes the
-/// others. Each turn costs a disk sync on every ATM, and a hash spreads so many well enough.
-const TURN_INTERVAL: Duration = Duration::from_secs(1);
-const TURN_BURST: u32 = 300;
 /// The minimum time between two reports of untracked ECMP connections.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time for which a hashed server stays watched. An ATM that still avoids it then asks
@@ -65,15 +61,14 @@ pub(crate) struct ServiceHashing {
 pub(crate) struct Scheduling {
     /// Set if its server comes from the `next` set's table.
     pub(crate) by_hash: bool,
-    /// Set if it needs no sync record first, provided that it goes to its hashed server.
-    pub(crate) may_skip_record: bool,
+    /// Set if it needs no note, provided that it goes to its hashed server.
+    pub(crate) may_skip_note: bool,
 }
 
 /// The observations that carry over from one forwarding table to the next.
 #[derive(Clone, Debug)]
 struct Activity {
     first_packets: Limiter,
-    turns: Limiter,
     is_busy: bool,
     /// Set once the service has scheduled by hash, or sent an untracked first packet to its hashed
     /// server.
@@ -208,7 +203,6 @@ impl ServiceHashing {
     /// Discards the previous epoch's observations. Its untracked connections count as unsynced.
     pub(crate) fn begin_epoch(&mut self, now: Instant) {
         self.activity = Activity::new(&self.agreed, now);
-        self.clients.begin_epoch();
         self.hash_commit = HashCommit::Scanning(0);
         self.known_since = self.known_since.map(|_| now);
     }
@@ -221,6 +215,11 @@ impl ServiceHashing {
     /// Returns whether this ATM is the service's only forwarder, provided that its lease is valid.
     pub(crate) const fn is_held(&self) -> bool {
         matches!(self.role, AddressRole::Owner { .. })
+    }
+
+    /// Returns whether this ATM owns the service's address, alone or among other forwarders.
+    pub(crate) const fn is_owned(&self) -> bool {
+        self.is_held() || matches!(self.role, AddressRole::Ecmp { is_owner: true, .. })
     }
 
     /// Returns whether all ATMs are confirmed to have made their records for this version.
@@ -262,27 +261,22 @@ impl ServiceHashing {
     }
 
     /// Counts a first packet, and decides how it is scheduled.
-    pub(crate) fn note_first_packet(&mut self, is_log_slow: bool, now: Instant) -> Scheduling {
+    pub(crate) fn note_first_packet(&mut self, now: Instant) -> Scheduling {
         let uses_hashing = !self.agreed.next.is_empty()
-            && (self.activity.count_first_packet(now)
-                || !self.is_auto
-                || is_log_slow
-                || self.must_hash(now)
-                || !self.activity.turns.take(now));
+            && (self.activity.count_first_packet(now) || !self.is_auto || self.must_hash(now));
         self.activity.has_hashed |= uses_hashing;
         let rule = HashRule::for_set(&self.agreed.next);
         Scheduling {
             by_hash: uses_hashing && rule == HashRule::AddressAndPort,
-            // If the log is slow, do not wait for `is_hashed`, which would also be slow to commit.
-            may_skip_record: uses_hashing && (is_log_slow || !self.needs_mark()),
+            may_skip_note: uses_hashing && !self.needs_mark(),
         }
     }
 
     /// Returns whether `auto` would schedule the next new connection by hash.
-    pub(crate) fn auto_hashes(&self, is_log_slow: bool, now: Instant) -> bool {
+    pub(crate) fn auto_hashes(&self, now: Instant) -> bool {
         self.is_auto
             && !self.agreed.next.is_empty()
-            && (self.activity.is_still_busy(now) || is_log_slow || self.must_hash(now))
+            && (self.activity.is_still_busy(now) || self.must_hash(now))
     }
 
     /// Returns whether first packets go to their hashed servers wherever the two sets agree. The
@@ -293,7 +287,7 @@ impl ServiceHashing {
         self.is_ecmp() || (may_be_unknown && self.expects_unknown(now))
     }
 
-    /// Returns whether the next new connection would go by hash without a record, and `auto` would
+    /// Returns whether the next new connection would go by hash without a note, and `auto` would
     /// not take a turn.
     pub(crate) fn opens_by_hash(&self, now: Instant) -> bool {
         let is_certain = !self.is_auto || self.is_ecmp() || self.activity.is_still_busy(now);
@@ -376,14 +370,14 @@ impl ServiceHashing {
     /// Returns a connection's hashed server in the `current` set, if it has one.
     pub(crate) fn current(&self, flow: Flow) -> Option<ServerId> {
         hashed_server(&self.agreed.current, &self.current, flow, |it| {
-            self.clients.current(it)
+            self.clients.get(it)
         })
     }
 
     /// Returns a connection's hashed server in the `next` set, if it has one.
     pub(crate) fn next(&self, flow: Flow) -> Option<ServerId> {
         hashed_server(&self.agreed.next, &self.next, flow, |it| {
-            self.clients.next(it)
+            self.clients.get(it)
         })
     }
 
@@ -479,7 +473,6 @@ impl Activity {
     fn new(agreed: &Hashing, now: Instant) -> Self {
         Self {
             first_packets: Limiter::new(QUIET_INTERVAL, QUIET_BURST),
-            turns: Limiter::new(TURN_INTERVAL, TURN_BURST),
             is_busy: false,
             has_hashed: false,
             unsynced: Unsynced::marked_in(agreed, now),

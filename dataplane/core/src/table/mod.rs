@@ -22,6 +22,7 @@ use model::connections::sticky::StickyRules;
 use model::ha::ownership::AddressRole;
 use model::hashing::Hashing;
 use model::ids::{ServerId, VirtualServiceId};
+use model::notes::Stamp;
 use model::{Prefix, SharedList};
 
 pub use self::compile::HostView;
@@ -31,7 +32,7 @@ use crate::{HashingTable, Hop, IfaceId};
 /// The limits of a forwarder that do not depend on the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The number of frames that may wait for sync records. Each adds 2 KiB to a shared byte
+    /// The number of frames that may wait for notes or records. Each adds 2 KiB to a shared byte
     /// budget.
     pub pending_max: usize,
 }
@@ -90,6 +91,10 @@ pub struct ForwardingTable {
     pub connection_timeout: Duration,
     /// Whether the cluster's format level allows updates of phases.
     pub replicates_phases: bool,
+    /// The least stamp of new notes, or `None` if the cluster's format level allows no notes.
+    pub stamp: Option<Stamp>,
+    /// Whether records now go to a fork, so that only this ATM has them.
+    pub is_fork: bool,
     /// The idle time after which a connection no longer prevents its hashed server from changing.
     /// If `connection_timeout` is longer, that applies instead. `None` selects the protocol's
     /// limit: 2 h 4 min for TCP, and 5 min for UDP.
@@ -289,12 +294,20 @@ pub struct VirtualService {
     /// Set if each datagram is scheduled separately. Not allowed with `nat` servers.
     pub per_packet: bool,
     pub scheduler: Scheduler,
-    /// Whether connections are replicated, and whether the first packet waits for the commit.
+    /// Whether connections are replicated, and whether the first packet waits for a majority.
     pub replication: Replication,
+    /// Set if an ATM that serves alone is no majority for it (`on-stall=wait`).
+    pub needs_quorum: bool,
+    /// Set if all ATMs are to forward it, so that a single owner must leave no notes.
+    pub is_shared: bool,
+    /// See [`State::has_retired`](model::state::State::has_retired).
+    pub has_retired: bool,
     /// Set if packets for unknown connections are dropped without a reply (`reject=silent`).
     pub silent: bool,
     /// The limit on live connections per client, if any.
     pub max_per_client: Option<u32>,
+    /// The `max-connections=` of the servers that have one, sorted.
+    pub limits: SharedList<(ServerId, u32)>,
     /// The clients that may open connections (`allow=`). Empty allows all.
     pub allow: NetworkSet,
     /// An additional allow list for the clients of `former_ports`. Empty allows all.

@@ -1,8 +1,9 @@
-//! Picks one of a service's servers, taking slow start and ejections into account.
+//! Picks one of a service's servers, taking slow start, ejections and limits into account.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
+use conf::{Protocol, Replication};
 use model::Instant;
 use model::ids::ServerId;
 
@@ -52,6 +53,35 @@ impl CompiledService {
         self.takes(server)
             && self.slow_start.percent(server, now) == FULL
             && !self.outliers.may_move_repeat(server)
+    }
+
+    /// Returns whether a server with this many live connections is below its `max-connections=`.
+    pub(crate) fn has_room(&self, server: ServerId, load: u32) -> bool {
+        let first = self.limits.partition_point(|it| it.0 < server);
+        let limit = self.limits.get(first).filter(|it| it.0 == server);
+        limit.is_none_or(|it| load < it.1)
+    }
+
+    /// Returns whether the scheduler alone picks the servers, each with its full weight.
+    pub(crate) fn picks_freely(&self) -> bool {
+        self.slow_start.is_empty()
+            && self.outliers.ejected().next().is_none()
+            && self.awaiting_firewall.is_empty()
+            && self.limits.is_empty()
+    }
+
+    /// Returns whether each new connection waits for a note, and needs no decision but its pick.
+    pub(crate) fn opens_with_note(&self) -> bool {
+        self.hashing.agreed().next.is_empty()
+            && self.hashing.is_held()
+            && !self.is_shared
+            && (self.protocol, self.replication) == (Protocol::Tcp, Replication::Quorum)
+            && self.picks_freely()
+    }
+
+    /// Returns the scheduler of the connections that do not go by hash.
+    pub(crate) const fn own_picker(&self) -> &Picker {
+        &self.picker
     }
 
     /// Returns the servers that should get less than their share: those in slow start, and the
@@ -114,12 +144,14 @@ impl CompiledService {
         load: impl Fn(ServerId) -> u32,
         now: Instant,
     ) -> Result<ServerId, DropReason> {
-        let ejected: Vec<ServerId> = self.outliers.ejected().collect();
-        if self.slow_start.is_empty() && ejected.is_empty() && self.awaiting_firewall.is_empty() {
+        if self.picks_freely() {
             return self.picker(by_hash).pick(client.0, client.1, load);
         }
         self.slow_start.expire(now);
+        let ejected: Vec<ServerId> = self.outliers.ejected().collect();
+        let is_limited = |(server, _): &(ServerId, u32)| self.has_weight(*server);
         let reason = match self.awaiting_firewall.is_empty() {
+            true if self.limits.iter().any(is_limited) => DropReason::ServersFull,
             true => DropReason::NoServer,
             false => DropReason::FirewallPending,
         };
@@ -137,7 +169,9 @@ impl CompiledService {
     ) -> Option<ServerId> {
         let draw = self.slow_start.draw();
         let slow_start = &self.slow_start;
-        let lists = [excluded, &self.awaiting_firewall];
+        let limited = self.limits.iter().map(|it| it.0);
+        let full = Vec::from_iter(limited.filter(|it| !self.has_room(*it, load(*it))));
+        let lists = [excluded, &self.awaiting_firewall, &full];
         let is_excluded = |server| lists.iter().any(|it| it.binary_search(&server).is_ok());
         let percent = |server: ServerId| match is_excluded(server) {
             true => 0,

@@ -42,6 +42,8 @@ pub(crate) struct ServiceTable {
     pub(crate) own_hosts: Vec<Prefix>,
     pub(crate) reply_sources: ReplySources,
     pub(crate) roles: Roles,
+    /// See [`ForwardingTable::stamp`].
+    pub(crate) stamp: Option<model::notes::Stamp>,
     /// Set if this ATM serves any ECMP address.
     pub(crate) has_ecmp: bool,
     /// Set if some service has `allow=`.
@@ -213,6 +215,7 @@ impl ServiceTable {
             awaiting_firewall: table.awaiting_firewall.vips.into_iter().collect(),
             routed: sorted(table.routed.into_iter()),
             gateways: table.gateways,
+            stamp: table.stamp,
             roles: table.roles,
             silent_vips: table.silent_vips,
             vips: table.vips,
@@ -241,9 +244,6 @@ impl ServiceTable {
                 && let Ok(old) = previous.service_mut_of(service.id)
             {
                 service.hashing.clients = std::mem::take(&mut old.hashing.clients);
-                if service.hashing.rule() != old.hashing.rule() {
-                    service.hashing.clients.candidates.clear();
-                }
             }
         }
     }
@@ -258,6 +258,11 @@ impl ServiceTable {
     /// See [`ForwardingTable::role`].
     pub(crate) fn role(&self, address: IpAddr) -> AddressRole {
         self.roles.get(address)
+    }
+
+    /// Returns whether a service's connections get notes, and not their records first.
+    pub(crate) fn takes_notes(&self, service: VirtualServiceId) -> bool {
+        self.stamp.is_some() && self.service_of(service).is_ok_and(|it| !it.is_shared)
     }
 
     /// Returns whether this ATM has a role for `address`.

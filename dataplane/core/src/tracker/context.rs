@@ -10,7 +10,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 
 use super::FlowTracker;
-use crate::conntrack::SyncState;
+use crate::conntrack::{Change, Half, SyncState};
 use crate::flow::Flow;
 use crate::frame::Packet;
 use crate::gate::Gate;
@@ -20,7 +20,7 @@ use crate::routing::Routing;
 use crate::table::hashing::Scheduling;
 use crate::table::services::CompiledService;
 use crate::transport::{Segment, SegmentKind};
-use crate::{Counters, DropReason, Event, FlowLabels};
+use crate::{Counters, DropReason, Event, FlowLabels, nat};
 
 /// The state that a policy works on, borrowed from the pipeline for one call.
 pub(crate) struct Context<'a> {
@@ -100,8 +100,8 @@ impl Context<'_> {
         self.flows.connections.set_sampled(id, goes_on);
     }
 
-    /// Creates a connection's entry from its `first` segment. That segment may be `held` until the
-    /// record is committed.
+    /// Creates a connection's entry from its `first` segment. That segment may be `held` until a
+    /// majority has its note. Its key may have a void tombstone.
     #[inline(always)]
     pub(crate) fn open(
         &mut self,
@@ -116,7 +116,15 @@ impl Context<'_> {
             self.counters.count_event(Event::ConnectionHashed);
         }
         let connections = &mut self.flows.connections;
-        let id = connections.open(owner, first.protocol, record, held, now)?;
+        let id = match connections.find(owner.0) {
+            Some(id) if record != SyncState::Hashed => connections
+                .reopen_void(id, owner.1, held, now)
+                .map(|()| id)?,
+            found => {
+                found.into_iter().for_each(|id| connections.remove(id));
+                connections.open(owner, first.protocol, record, held, now)?
+            }
+        };
         connections.set_initial_sequence(id, first.sequence);
         if first.kind == SegmentKind::Syn
             && let Ok(service) = self.service_mut(owner.0)
@@ -148,9 +156,7 @@ impl Context<'_> {
         flow: Flow,
         now: Instant,
     ) -> Result<Scheduling, DropReason> {
-        let is_log_slow = self.flows.connections.counts().backlog.is_log_slow(now);
-        let hashing = &mut self.service_mut(flow)?.hashing;
-        Ok(hashing.note_first_packet(is_log_slow, now))
+        Ok(self.service_mut(flow)?.hashing.note_first_packet(now))
     }
 
     /// Creates an entry for a TCP connection on its hashed server, unless the quota or the table's
@@ -220,6 +226,14 @@ impl Context<'_> {
         let services = self.routing.table.services().iter();
         let shared = services.filter(|service| service.hashing.is_ecmp());
         shared.map(|service| service.id).collect()
+    }
+
+    /// Has the bindings that the kernel has inserted for a connection corrected or removed.
+    pub(crate) fn rebind(&mut self, (flow, binding): (Flow, Binding)) {
+        let replies = nat::reverse_key(&self.routing.table, flow, binding).map(Half::Replies);
+        for half in std::iter::once(Half::Requests(flow)).chain(replies) {
+            self.flows.journal(Change::Binding(half));
+        }
     }
 
     #[inline(always)]

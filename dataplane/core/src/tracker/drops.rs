@@ -1,37 +1,10 @@
 //! Drops the packets and fragments that were held for connections, and counts them.
 
-use model::connections::Binding;
-
 use super::FlowTracker;
 use crate::flow::Flow;
-use crate::table::services::ServiceTable;
 use crate::{Counters, DropReason, FlowLabels};
 
 impl FlowTracker {
-    /// Drops the held packets of an outbound connection if the committed record has another
-    /// binding.
-    ///
-    /// Such a record belongs to an earlier connection that was abandoned but committed late. The
-    /// server will retransmit, and the new connection is then allocated a different port.
-    pub(crate) fn drop_if_rebound(
-        &mut self,
-        table: &ServiceTable,
-        counters: &mut Counters,
-        id: u32,
-        flow: Flow,
-        committed: Binding,
-    ) {
-        let entry = &self.connections[id];
-        if entry.waits() && entry.binding != committed && table.is_outbound(flow) {
-            self.drop_held_of(
-                counters,
-                id,
-                self.flow_labels(flow),
-                DropReason::RecordRefused,
-            );
-        }
-    }
-
     /// Drops the held packets of one connection. If its address has gone to another ATM, they wait
     /// for that one instead.
     pub(crate) fn drop_held_of(

@@ -35,9 +35,7 @@ impl Context<'_> {
                 let should_move = service.note_repeat(flow, server, now) && may_move;
                 let sticks = connections.sticky().has_completed_handshake(flow)
                     && !service.outliers.releases_sticky_clients(server, now);
-                // Do not move a connection while its sync record is in flight, or that record could
-                // be committed after the one for the new server.
-                if !should_move || sticks || entry.record.is_requested() {
+                if !should_move || sticks {
                     return None;
                 }
                 let load = |server| connections.counts().loads.live(flow.service(), server);

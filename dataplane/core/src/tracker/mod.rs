@@ -19,7 +19,9 @@ use model::planted::{self, Bug};
 use self::lost_handshakes::LostHandshakes;
 use self::server_sockets::SocketLists;
 use self::switchover::SwitchoverQueue;
-use crate::conntrack::{Change, Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner};
+use crate::conntrack::{
+    Change, Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner, SyncState,
+};
 use crate::flow::Flow;
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
@@ -164,8 +166,8 @@ impl FlowTracker {
         }
     }
 
-    /// Ends a connection: at once if it is not replicated, otherwise when its close record is
-    /// committed. Returns `false` if the replicator's queue is full.
+    /// Ends a connection: at once if no other ATM knows of it, and otherwise by a tombstone.
+    /// Returns `false` if the replicator's queue is full.
     pub(crate) fn end<S: Sink>(
         &mut self,
         id: u32,
@@ -173,17 +175,20 @@ impl FlowTracker {
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
         let entry = &self.connections[id];
-        if entry.is_half_open() && entry.is_unrecorded() && self.connections.journal.is_on() {
+        if entry.is_half_open() && entry.is_hashed() && self.connections.journal.is_on() {
             self.lost_handshakes.insert(entry.flow, now);
         }
-        if entry.record.is_local() {
+        if self.connections.is_unshared(id)
+            || (entry.record == SyncState::Noted && planted::is(Bug::HashedDespiteNote))
+        {
             self.connections.remove(id);
             return true;
         }
         let (key, seen) = (entry.flow.key(), self.connections.owners().hashing_version);
         let asked = match self.connections.owners().release_request(entry) {
+            _ if !entry.record.is_recorded() => true,
             Some(leave) => permit.share(key, leave, seen),
-            None => permit.close(key),
+            None => permit.write(ConnectionChange::Close(key)),
         };
         if asked {
             self.connections.leave(id, now);
@@ -191,8 +196,19 @@ impl FlowTracker {
         asked
     }
 
-    /// Expires sticky clients and connections. Expired connections that are still pending are
-    /// passed to `abandon`.
+    /// Ends a connection, and frees its key and its ports for another one.
+    pub(crate) fn evict<S: Sink>(&mut self, id: u32, now: Instant, permit: &mut TxPermit<'_, S>) {
+        if !self.connections[id].is_leaving() && !self.end(id, now, permit) {
+            // The close is requested again when the tombstone expires.
+            self.connections.leave(id, now);
+        }
+        if !self.connections[id].is_free() {
+            self.connections.make_void(id);
+        }
+    }
+
+    /// Expires sticky clients and connections, and writes the records that are due. Expired
+    /// connections that are still pending are passed to `abandon`.
     pub(crate) fn expire<S: Sink>(
         &mut self,
         gate: &Gate,
@@ -210,7 +226,7 @@ impl FlowTracker {
                 _ if !expired.recorded => self.connections.sticky_mut().forget(key),
                 // The client is removed later, when the unstick record is committed.
                 Ok(mut permit) if is_ours => {
-                    let _no_room_yet = !permit.change_client(ConnectionChange::Unstick(key));
+                    let _no_room_yet = !permit.write(ConnectionChange::Unstick(key));
                 }
                 // Only the active ATM sees traffic, so only it expires clients.
                 Ok(_) | Err(_) => {
@@ -251,8 +267,8 @@ impl FlowTracker {
             }
         }
         let mut permit = gate.permit(now, out).ok();
-        let send = |key, update| permit.as_mut().is_some_and(|it| it.update(key, update));
-        self.connections.send_updates(now, &mut budget, send);
+        let send = |change| permit.as_mut().is_some_and(|it| it.write(change));
+        self.connections.write_due(now, &mut budget, send);
     }
 
     /// Updates the next slice of connections after a failover, a table change or a server's list.

@@ -154,8 +154,8 @@ kinds! {
         .says("{atm} cannot tell whether the provider still routes {subject} to it: {detail}")
         .help("The address stays where it is. See [Clouds](how-to/cloud.md).");
     LogStalled = rule("stall", Warning)
-        .says("the log of {atm} is stalled, so its crash would lose the new connections, and \
-               another ATM may not take over: check the disks")
+        .says("the log of {atm} is stalled, so no change can be committed, and another ATM \
+               may not take over: check the disks")
         .help("See [Disks](operations/failover.md#disks).");
     DataDamaged = rule("damage", Warning)
         .says("the data directory of {atm} was damaged ({detail}); it has no vote until a \

@@ -112,11 +112,15 @@ impl Moves {
             owner?
         };
         let to = cx.node_lease(to.id)?;
-        let misplaced = group
-            .addresses
-            .iter()
-            .filter(|it| target(it) != Some((Some(to), is_ecmp)));
-        let addresses = Some(Vec::from_iter(misplaced.copied())).filter(|it| !it.is_empty())?;
+        // An address gets a single owner first, who records its notes.
+        let wants_ecmp = |address| is_ecmp && state.may_share(address);
+        let misplaced = |is_ecmp: bool| {
+            let all = group.addresses.iter().copied();
+            let addresses = all
+                .filter(|it| wants_ecmp(*it) == is_ecmp && target(it) != Some((Some(to), is_ecmp)));
+            Some((Vec::from_iter(addresses), is_ecmp)).filter(|it| !it.0.is_empty())
+        };
+        let (addresses, is_ecmp) = misplaced(false).or_else(|| misplaced(true))?;
         Some((
             Control::Move {
                 epoch,

@@ -293,7 +293,9 @@ impl Supervisor {
     /// Returns a `HashingRecorded` command for the latest version of the hash table that every ATM
     /// with an open lease has reported as recorded, unless the state already has that version.
     fn known(&self, state: &State, epoch: Epoch) -> Option<Control> {
-        state.leases().ownerships().find(|(_, it)| it.is_ecmp)?;
+        let has_ecmp = state.leases().ownerships().any(|(_, it)| it.is_ecmp);
+        let may_get_ecmp = || state.has_node_leases() && state.shared_hosts().next().is_some();
+        (has_ecmp || may_get_ecmp()).then_some(())?;
         let last = state.hashing_version();
         let mut behind = 0;
         for lease in state.node_leases() {

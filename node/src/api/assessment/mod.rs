@@ -251,10 +251,14 @@ impl Problems {
                 ),
                 Some(_) => "bring the other ATMs back".to_owned(),
             };
-            let text = format!(
-                "{active} serves alone, and accepts no change of the configuration: {remedy}; \
-                 until then, a crash of {active} would lose the new connections"
+            let mut text = format!(
+                "{active} serves alone, and accepts no change of the configuration: {remedy}"
             );
+            // ATMs that only wait for their disks still keep the notes.
+            if status.atms.iter().any(|atm| !atm.reachable) {
+                text +=
+                    &format!("; until then, a crash of {active} would lose the new connections");
+            }
             self.add(Kind::Alone, active, "", text);
         } else if let [first, second] = &status.atms[..]
             && let Some(atm) = [first, second].into_iter().find(|atm| atm.without_vote)

@@ -45,6 +45,11 @@ impl Node {
         until.unwrap_or_default().saturating_since(self.clock.now())
     }
 
+    /// Returns true if the engine has a lease, even an expired one that may yet be renewed.
+    pub(crate) fn has_lease(&self) -> bool {
+        self.lease.cell.read().is_some()
+    }
+
     pub(crate) fn is_forwarding(&self) -> bool {
         self.forwarding_lease().is_some()
     }

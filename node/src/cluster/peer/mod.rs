@@ -6,6 +6,7 @@ pub(crate) mod clones;
 pub(crate) mod datagrams;
 pub(crate) mod identity;
 pub(crate) mod local_node;
+pub(crate) mod notes;
 pub(crate) mod peers;
 pub(crate) mod replies;
 pub(crate) mod service;

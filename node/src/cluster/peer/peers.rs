@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use failover::members::PeerAddr;
+use futures_util::Stream;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Status, Streaming};
 use tracing::warn;
 
 use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
@@ -197,6 +198,23 @@ impl PeerClient {
         let mut client = self.client.clone();
         let response = within(limit, client.find_datagrams(request)).await;
         response.map_or_else(|_| Vec::new(), |response| response.found)
+    }
+
+    /// Opens a stream of notes to the peer.
+    pub(crate) async fn write_notes(
+        &self,
+        requests: impl Stream<Item = v1::WriteNotesRequest> + Send + 'static,
+        limit: Duration,
+    ) -> Result<Streaming<v1::WriteNotesResponse>, Status> {
+        within(limit, self.client.clone().write_notes(requests)).await
+    }
+
+    pub(crate) async fn read_notes(
+        &self,
+        request: v1::ReadNotesRequest,
+        limit: Duration,
+    ) -> Result<Streaming<v1::ReadNotesResponse>, Status> {
+        within(limit, self.client.clone().read_notes(request)).await
     }
 
     /// Asks the peer to renew this ATM's node lease.

@@ -209,6 +209,8 @@ type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl peer_service_server::PeerService for PeerService {
     type AppendStream = ReplyStream<v1::AppendResponse>;
     type WatchStream = ReplyStream<v1::WatchResponse>;
+    type WriteNotesStream = ReplyStream<v1::WriteNotesResponse>;
+    type ReadNotesStream = ReplyStream<v1::ReadNotesResponse>;
 
     async fn hello(
         &self,
@@ -492,6 +494,40 @@ impl peer_service_server::PeerService for PeerService {
         node.commit_for(NodeId(request.from), &request.command)
             .await?;
         Ok(Response::new(v1::ProposeResponse {}))
+    }
+
+    async fn write_notes(
+        &self,
+        request: Request<Streaming<v1::WriteNotesRequest>>,
+    ) -> Result<Response<Self::WriteNotesStream>, Status> {
+        let from = caller(&request)?;
+        let mut rest = request.into_inner();
+        let Some(first) = rest.message().await? else {
+            return Err(Status::invalid_argument("no request in the stream"));
+        };
+        let consensus = self.consensus(&first.group, first.target)?;
+        let node = Arc::downgrade(&consensus.node_for(&from, first.from)?);
+        let responses = stream::iter([Ok(first)]).chain(rest).map(move |request| {
+            let node = node.upgrade();
+            let node = node.ok_or_else(|| Status::unavailable("this ATM is shutting down"))?;
+            node.write_notes(&request?.items)?;
+            let echo_key = node.engine.echo_key().into_iter().flatten().collect();
+            Ok(v1::WriteNotesResponse { echo_key })
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+
+    async fn read_notes(
+        &self,
+        request: Request<v1::ReadNotesRequest>,
+    ) -> Result<Response<Self::ReadNotesStream>, Status> {
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        let node = consensus.node_for(&from, request.from)?;
+        let items = node.read_notes(&request.services)?.into_iter();
+        let responses = items.map(|item| Ok(v1::ReadNotesResponse { item: Some(item) }));
+        Ok(Response::new(stream::iter(responses).boxed()))
     }
 
     async fn find_datagrams(

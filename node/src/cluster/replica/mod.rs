@@ -13,6 +13,7 @@ use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::ids::Epoch;
 use model::planted::{self, Bug};
+use model::state::State;
 use model::state::fork::{Fork, must_be_saved};
 use model::state::merge::Merger;
 use tokio::time::error::Elapsed;
@@ -35,6 +36,11 @@ impl Node {
     /// may be active, and the fork may be dropped at any time.
     pub(crate) fn serves_alone(&self) -> bool {
         self.state_machine.is_forked() && self.has_leader_lease()
+    }
+
+    /// Returns true if this ATM serves alone, and no majority could keep its notes.
+    pub(crate) fn lacks_voters(&self) -> bool {
+        self.serves_alone() && !self.lease.has_quorum(self.timing.lease)
     }
 
     /// Returns true if this ATM serves alone although it hears the others, because of a disk.
@@ -71,6 +77,13 @@ impl Node {
     ) -> impl Future<Output = Result<(Response, u64), ProposeError>> + use<> {
         let (machine, command) = (self.state_machine.clone(), command.clone());
         let to_group = self.propose_to_group(&command, timeout);
+        // While a majority keeps the notes, a record that only the fork has must not replace them.
+        let (keeper, lease) = (self.lease.clone(), self.timing.lease);
+        let has_notes = Fork::replaces_notes(&command) && self.read_group(State::has_notes);
+        let check_fork = move || match has_notes && keeper.has_quorum(lease) {
+            true => Err(ProposeError::Raft("the log is stalled".to_owned())),
+            false => Ok(()),
+        };
         async move {
             let deadline = Instant::now() + timeout;
             let late = || ProposeError::Timeout(timeout);
@@ -78,6 +91,7 @@ impl Node {
                 if !Fork::accepts(&command) {
                     return Err(ProposeError::Alone);
                 }
+                check_fork()?;
                 let applied = apply_to_fork(&machine, &command, deadline).await;
                 // The fork may have been merged meanwhile.
                 if let Some(applied) = applied.map_err(|_| late())? {
@@ -96,6 +110,7 @@ impl Node {
             }
             // The quorum was lost, so fall back to the fork. It may already have applied the
             // command from the log, but a duplicate is harmless.
+            check_fork()?;
             let applied = apply_to_fork(&machine, &command, deadline).await;
             applied.ok().flatten().ok_or_else(late)
         }

@@ -12,7 +12,7 @@ use super::super::bounds::{
 };
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
-use super::super::keywords::{ATM_OPTIONS, BACKUP, Directive, POOL_OPTIONS};
+use super::super::keywords::{ATM_OPTIONS, BACKUP, Directive, MAX_CONNECTIONS, POOL_OPTIONS};
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::places::{AddServerSpans, PoolSpans};
@@ -141,7 +141,18 @@ impl<'a> Checker<'a> {
             word.text.eq_ignore_ascii_case(BACKUP) && !self.has_service_named_backup
         };
         let (flags, offers): (Vec<&Token<'a>>, Vec<_>) = words.iter().partition(is_flag);
-        self.reader.count(statement, 2 + flags.len(), usize::MAX);
+        let (options, offers): (Vec<Token<'a>>, Vec<_>) = offers
+            .into_iter()
+            .copied()
+            .partition(|word| word.text.contains('='));
+        let least = 2 + flags.len() + options.len();
+        self.reader.count(statement, least, usize::MAX);
+        let options = self
+            .reader
+            .options("AddServer", &[MAX_CONNECTIONS], &options);
+        let max_connections = self.reader.value(&options, MAX_CONNECTIONS, |text| {
+            values::number(MAX_CONNECTIONS, text, 1..=NUM_CONNECTIONS_MAX)
+        });
         let is_backup = !flags.is_empty();
         let index = *builder
             .servers
@@ -159,7 +170,7 @@ impl<'a> Checker<'a> {
                 builder.pool.servers.len() - 1
             });
         for word in offers {
-            let (service, weight) = self.offer(*word);
+            let (service, weight) = self.offer(word);
             if let Some(first) = builder.offers.get(&(server.text, service.text)) {
                 let message = format!(
                     "`{}` offers `{}` twice in this pool",
@@ -188,6 +199,7 @@ impl<'a> Checker<'a> {
                 added.offers.push(Offer {
                     service: service.text.to_owned(),
                     weight,
+                    max_connections,
                 });
                 places.offers.push(at);
             }

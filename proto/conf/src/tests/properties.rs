@@ -245,7 +245,9 @@ prop_compose! {
             for (service, weight) in &server.4 {
                 let Some(service) = services.get(*service) else { continue };
                 if offers.iter().all(|offer| offer.service != service.name) {
-                    offers.push(Offer { service: service.name.clone(), weight: *weight });
+                    let max_connections = (weight % 3 == 1).then_some((*weight).into());
+                    let (service, weight) = (service.name.clone(), *weight);
+                    offers.push(Offer { service, weight, max_connections });
                 }
             }
             offers

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::{Config, ForwardingMethod, HostAddr, OnDown, PooledService, Service};
+use conf::{AddServer, Config, ForwardingMethod, HostAddr, Offer, OnDown, PooledService, Service};
 
 use crate::SharedList;
 use crate::config::catalog::Catalog;
@@ -42,6 +42,8 @@ pub struct ServerGroup {
     pub weights: Vec<(ServerId, u16)>,
     /// The servers of `weights` that only stand in for the others, in file order.
     pub backups: Vec<ServerId>,
+    /// The `max-connections=` of the servers that have one, sorted.
+    pub limits: SharedList<(ServerId, u32)>,
     /// The sorry servers, in file order.
     pub fallbacks: Vec<ServerId>,
     /// The servers of `weights` and `fallbacks`, sorted.
@@ -101,18 +103,21 @@ pub(crate) fn pool_offers(config: &Config) -> PoolOffers<'_> {
     pools
 }
 
-/// Returns the names of the backup servers, by pool and service name, in file order.
-fn pool_backups(config: &Config) -> BTreeMap<(&str, &str), Vec<&String>> {
-    let mut backups = BTreeMap::<_, Vec<_>>::new();
+/// Returns the lines and offers that match `is_meant`, by pool and service name, in file order.
+fn special_offers(
+    config: &Config,
+    is_meant: fn(&AddServer, &Offer) -> bool,
+) -> BTreeMap<(&str, &str), Vec<(&String, &Offer)>> {
+    let mut found = BTreeMap::<_, Vec<_>>::new();
     for pool in &config.server_pools {
-        for added in pool.servers.iter().filter(|it| it.is_backup) {
-            for offer in &added.offers {
+        for added in &pool.servers {
+            for offer in added.offers.iter().filter(|it| is_meant(added, it)) {
                 let key = (pool.name.as_str(), offer.service.as_str());
-                backups.entry(key).or_default().push(&added.server);
+                found.entry(key).or_default().push((&added.server, offer));
             }
         }
     }
-    backups
+    found
 }
 
 /// Returns the position of each entry of `config.services`, by its name.
@@ -147,7 +152,8 @@ impl Offers {
         offers.add_servers(config, &ids);
         offers.add_lines(servers, &ids);
         let (pools, positions) = (pool_offers(config), service_positions(config));
-        let all_backups = pool_backups(config);
+        let all_backups = special_offers(config, |added, _| added.is_backup);
+        let all_limits = special_offers(config, |_, offer| offer.max_connections.is_some());
         let id_of = |name: &String| ids.get(name.as_str()).copied();
         for (key, members) in offers.add_services(config, &pools, &positions, services) {
             let Some(service) = positions.get(key.name).map(|at| &config.services[*at]) else {
@@ -165,7 +171,12 @@ impl Offers {
             let weights = merged(listed.filter(|(id, _)| servers.get(id).is_some_and(can_serve)));
             let backups = key.pools.iter();
             let backups = backups.filter_map(|pool| all_backups.get(&(pool.as_str(), key.name)));
-            let backups = Vec::from_iter(backups.flatten().copied().filter_map(id_of));
+            let backups = Vec::from_iter(backups.flatten().filter_map(|it| id_of(it.0)));
+            let limits = key.pools.iter();
+            let limits = limits.filter_map(|pool| all_limits.get(&(pool.as_str(), key.name)));
+            let limits = limits.flatten();
+            let limits = limits.filter_map(|(name, it)| id_of(name).zip(it.max_connections));
+            let limits = BTreeSet::from_iter(limits).into_iter().collect();
             let fallbacks = Vec::from_iter(service.fallbacks.iter().filter_map(id_of));
             let all = BTreeSet::from_iter(weights.iter().map(|it| &it.0).chain(&fallbacks));
             let servers = all.into_iter().copied().collect();
@@ -181,6 +192,7 @@ impl Offers {
                 name: key.name.to_owned(),
                 weights,
                 backups,
+                limits,
                 fallbacks,
                 servers,
                 vips: entries.map(|entry| entry.vip).collect(),

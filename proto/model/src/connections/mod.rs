@@ -60,8 +60,8 @@ impl From<ServerId> for Binding {
 /// A sync record: one change to the replicated connection table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionChange {
-    /// Binds a new connection to a server. On a sticky service without a hash table, this also
-    /// makes the client stick to that server.
+    /// Binds a connection to a server. Up to format level 2, it also makes a sticky client stick to
+    /// that server, unless the service has a hash table.
     Open(ConnectionKey, Binding),
     /// Removes a connection that has expired, or was evicted.
     Close(ConnectionKey),
@@ -71,11 +71,14 @@ pub enum ConnectionChange {
     Unstick(StickyKey),
     /// Binds a sticky client to a server, whether or not it has a connection.
     Stick(StickyKey, ServerId),
-    /// Gives a sticky client a stored server unless it has one, or with `None` removes that server
-    /// (ADR-0032).
+    /// Gives a sticky client a stored server unless it has one, or with `None` removes that server.
+    /// Only release 0.2.0 writes this.
     ClientServer(StickyKey, Option<ServerId>),
     /// A change to a connection of an ECMP address (ADR-0037).
     Ecmp(ConnectionKey, EcmpChange),
+    /// Says that no noted connection has a server that had left the service by this version of the
+    /// hash tables. It needs format level 3.
+    Settle(VirtualServiceId, u32),
 }
 
 /// Size of an encoded change in bytes. The size is fixed, so batches need no length prefix per
@@ -106,15 +109,16 @@ const REFUSED: u8 = 16;
 const UPDATE: u8 = 17;
 const ADD_CLIENT_SERVER: u8 = 18;
 const REMOVE_CLIENT_SERVER: u8 = 19;
+const SETTLE: u8 = 20;
 
 impl ConnectionChange {
-    /// Returns the affected connection, or `None` for the record of a sticky client.
+    /// Returns the affected connection, if the change is about one.
     pub const fn key(&self) -> Option<&ConnectionKey> {
         match self {
             Self::Open(key, _) | Self::Close(key) | Self::Update(key, _) | Self::Ecmp(key, _) => {
                 Some(key)
             }
-            Self::Unstick(_) | Self::Stick(..) | Self::ClientServer(..) => None,
+            Self::Unstick(_) | Self::Stick(..) | Self::ClientServer(..) | Self::Settle(..) => None,
         }
     }
 
@@ -126,6 +130,7 @@ impl ConnectionChange {
             Self::Unstick(client) | Self::Stick(client, _) | Self::ClientServer(client, _) => {
                 client.service
             }
+            Self::Settle(service, _) => *service,
         }
     }
 
@@ -135,7 +140,8 @@ impl ConnectionChange {
     /// (2), client port (2), client address (16; IPv4 is mapped as in RFC 4291 §2.5.5.2), source
     /// port (2) and VIP port (2). Unused fields are zero. A [`EcmpChange`] stores a ticket in the
     /// source port field, or an epoch across the server and source port fields. An [`Update`] has
-    /// its phase in place of the users, and its idle time in place of the server.
+    /// its phase in place of the users, and its idle time in place of the server. `Settle` has
+    /// its version in place of an IPv4 client.
     pub fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
             Self::Open(key, binding) => fields(OPEN, *binding, key),
@@ -154,6 +160,14 @@ impl ConnectionChange {
                 fields(REMOVE_CLIENT_SERVER, ServerId(0).into(), &portless(*key))
             }
             Self::Ecmp(key, change) => encode_ecmp(key, *change),
+            &Self::Settle(service, version) => {
+                let client = Ipv4Addr::from_bits(version).into();
+                fields(
+                    SETTLE,
+                    ServerId(0).into(),
+                    &portless(StickyKey { service, client }),
+                )
+            }
         }
     }
 
@@ -177,6 +191,10 @@ impl ConnectionChange {
             STICK => Ok(Self::Stick(sticky(key), binding.server)),
             ADD_CLIENT_SERVER => Ok(Self::ClientServer(sticky(key), Some(binding.server))),
             REMOVE_CLIENT_SERVER => Ok(Self::ClientServer(sticky(key), None)),
+            SETTLE => match key.client {
+                IpAddr::V4(version) => Ok(Self::Settle(key.service, version.to_bits())),
+                IpAddr::V6(_) => Err(BadRecord(kind)),
+            },
             kind => Ok(Self::Ecmp(key, decode_ecmp(kind, bytes[1], binding)?)),
         }
     }
@@ -339,7 +357,7 @@ fn parse(bytes: &[u8; CHANGE_LEN]) -> (u8, Binding, ConnectionKey) {
     (bytes[0], binding, key)
 }
 
-const fn portless(key: StickyKey) -> ConnectionKey {
+pub(crate) const fn portless(key: StickyKey) -> ConnectionKey {
     ConnectionKey {
         client: key.client,
         port: 0,
@@ -348,7 +366,7 @@ const fn portless(key: StickyKey) -> ConnectionKey {
     }
 }
 
-const fn sticky(key: ConnectionKey) -> StickyKey {
+pub(crate) const fn sticky(key: ConnectionKey) -> StickyKey {
     StickyKey {
         service: key.service,
         client: key.client,

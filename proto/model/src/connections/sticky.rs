@@ -1,8 +1,7 @@
 //! Sticky sessions, which send a client's new connections to the server of its previous one.
 //!
-//! Each `Open` record binds the client to that connection's server, or a `Stick` record does if the
-//! service has a hash table. The binding lasts until `persist=` has elapsed since the client's last
-//! connection, or until the server or service is removed. The expiry needs a sync record
+//! A `Stick` record binds the client. The binding lasts until `persist=` has elapsed since the
+//! client's last connection, or until the server or service is removed. The expiry needs a record
 //! ([`Unstick`](crate::connections::ConnectionChange::Unstick)).
 
 use std::collections::{BTreeMap, BTreeSet};

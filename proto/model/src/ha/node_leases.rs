@@ -118,6 +118,12 @@ impl LeaseTable {
         self.last_epoch.max(owned.unwrap_or_default())
     }
 
+    /// Returns the last epoch of a node lease or an address owner. Unlike a leader epoch, it cannot
+    /// rise while an earlier leader's lease is still valid.
+    pub const fn last_owner_epoch(&self) -> Epoch {
+        self.last_epoch
+    }
+
     /// Returns true if every ATM that may forward has made its records for this version of the hash
     /// table, or for a later one.
     pub fn is_hashing_recorded(&self, version: u32) -> bool {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Prefix;
 use crate::access::blocks::Block;
 use crate::command::{Command, Control, Response};
+use crate::connections::ConnectionChange;
 use crate::ha::node_leases::LeaseChange;
 use crate::hashing::{HashedServer, HashingTable};
 use crate::health::{ClusterEvent, EventKind, Override, OverrideKey};
@@ -36,6 +37,7 @@ impl Fork {
     /// a new cluster epoch at any time and discard its unrecorded connections. Until it does, its
     /// forwarder disregards the mark (ADR-0062).
     pub fn new(mut state: State) -> Self {
+        state.is_fork = true;
         state
             .hashing
             .add_unsynced(|_, hashing| !hashing.has_live_unsynced());
@@ -104,9 +106,31 @@ impl Fork {
         response
     }
 
+    /// Returns whether a command lets connections do without a note (ADR-0066).
+    pub const fn replaces_notes(command: &Command) -> bool {
+        matches!(
+            command,
+            Command::Connections { .. }
+                | Command::Control(Control::CommitHashTable { .. } | Control::MarkHashed { .. })
+        )
+    }
+
+    /// Applies an entry of the forking ATM's own epoch that may never be committed. No connection
+    /// comes to depend on it, and the engine repeats its request.
+    pub fn apply_in_doubt(state: &mut State, command: Command) -> Response {
+        if !state.has_notes() || !Self::replaces_notes(&command) {
+            return state.apply(Self::without_waiting(state, command));
+        }
+        // A successor may have either set.
+        if let Command::Control(Control::CommitHashTable { services, .. }) = &command {
+            services.iter().for_each(|it| state.hashing.watch_all(it.0));
+        }
+        Response::Changed(false)
+    }
+
     /// Removes the records and the hash table commits of services with `on-stall=wait`. Their first
     /// packets then stay held, or go to a hashed server that the other ATMs know too.
-    pub fn without_waiting(state: &State, mut command: Command) -> Command {
+    fn without_waiting(state: &State, mut command: Command) -> Command {
         let goes_on = |id| {
             !state
                 .catalog
@@ -124,9 +148,12 @@ impl Fork {
     /// Removes services with unchanged server sets from a `CommitHashTable`, so that their flags
     /// for unsynced connections stay set. Changed sets must still be committed, or a drained server
     /// would stay in the hash table while the ATM serves alone. Sets with a removed server or
-    /// service are left to the cluster, where only a commit drops those, and not a merge.
+    /// service are left to the cluster, where only a commit drops those, and not a merge. So is
+    /// a `Settle`.
     fn without_idle_hash_commits(&self, mut command: Command) -> Command {
-        if let Command::Control(Control::CommitHashTable { services, .. }) = &mut command {
+        if let Command::Connections { changes, .. } = &mut command {
+            changes.retain(|it| !matches!(it, ConnectionChange::Settle(..)));
+        } else if let Command::Control(Control::CommitHashTable { services, .. }) = &mut command {
             let (state, servers) = (&self.state, self.state.servers());
             let stays = |it: &HashedServer| servers.get(&it.server).is_some_and(|it| it.configured);
             services.retain(|(id, _)| {

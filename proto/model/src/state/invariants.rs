@@ -59,6 +59,11 @@ impl State {
                 found.push(Violation::Hashing(*id));
             }
         }
+        for (id, (_, set)) in &self.hashing.retired {
+            if !self.catalog.is_valid_set(*id, set) && !planted::is(Bug::HashedServerDropped) {
+                found.push(Violation::Hashing(*id));
+            }
+        }
         if self.catalog.current.as_ref().map(|current| current.number)
             != self.catalog.versions.keys().next_back().copied()
         {

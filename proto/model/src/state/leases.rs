@@ -20,6 +20,7 @@ pub(crate) struct LeaseEditor<'a> {
     pub(crate) leases: &'a mut LeaseTable,
     pub(crate) hashing: &'a mut HashingTable,
     pub(crate) catalog: &'a Catalog,
+    pub(crate) has_notes: bool,
 }
 
 impl State {
@@ -38,6 +39,26 @@ impl State {
 
     pub fn has_node_leases(&self) -> bool {
         self.leases.has_node_leases()
+    }
+
+    /// Returns the names of the virtual hosts with `active=all`.
+    pub fn shared_hosts(&self) -> impl Iterator<Item = String> {
+        let hosts = self
+            .current()
+            .into_iter()
+            .flat_map(|it| &it.config.virtual_hosts);
+        let shared = hosts.filter(|it| it.active == conf::Active::All);
+        shared.map(|it| it.host.to_string())
+    }
+
+    /// Returns whether an address with `active=all` may go from its single owner to all ATMs. They
+    /// collect no notes, so that owner confirms no version until it has none left (ADR-0066).
+    pub fn may_share(&self, address: IpAddr) -> bool {
+        let is_settled = |it: &Ownership| it.owner.is_some() && it.moving.is_none();
+        let is_recorded = self.leases.is_hashing_recorded(self.hashing.last_version);
+        let ownership = self.leases.ownership(address);
+        !self.has_notes()
+            || ownership.is_some_and(|it| it.is_ecmp || (is_settled(it) && is_recorded))
     }
 
     pub fn needs_node_leases(&self) -> bool {
@@ -285,6 +306,9 @@ impl LeaseEditor<'_> {
             let service = services.get(&id);
             service.is_some_and(|service| addresses.contains(&service.vip))
         };
+        if self.has_notes && !addresses.is_empty() {
+            self.hashing.advance_version();
+        }
         match are_known {
             true => self.hashing.advance_versions(is_affected),
             false => self.hashing.add_unsynced(|id, _| is_affected(id)),

@@ -13,6 +13,7 @@ mod leases;
 pub mod merge;
 pub mod origin;
 pub(crate) mod records;
+mod retired;
 pub mod snapshot;
 pub mod stored;
 
@@ -23,7 +24,6 @@ use std::sync::Arc;
 
 use conf::Config;
 
-use crate::Prefix;
 use crate::access::Access;
 use crate::access::blocks::Block;
 use crate::access::joining::JoinToken;
@@ -53,6 +53,7 @@ use crate::lease::LeaderEpoch;
 use crate::level::Level;
 use crate::state::leases::LeaseEditor;
 use crate::state::records::Records;
+use crate::{Prefix, SharedList};
 
 /// The state that Raft replicates to all ATMs. It dispatches commands to its tables, and
 /// coordinates updates that span several tables.
@@ -65,6 +66,8 @@ pub struct State {
     pub(crate) hashing: HashingTable,
     pub(crate) records: Records,
     pub(crate) access: Access,
+    /// Set in a [`Fork`](fork::Fork), whose changes no other ATM has.
+    pub is_fork: bool,
 }
 
 impl State {
@@ -336,6 +339,7 @@ impl State {
             leases: self.leases.clone(),
             hashing: self.hashing.clone(),
             health: self.health.for_forwarding(),
+            is_fork: self.is_fork,
             ..Self::default()
         };
         copy.access.blocks.clone_from(&self.access.blocks);
@@ -415,8 +419,8 @@ impl State {
         &self.records.sticky
     }
 
-    /// Returns the servers of the sticky clients' unrecorded connections. A stored server never
-    /// changes, and outlasts its client's binding until the forwarding ATM removes it (ADR-0032).
+    /// Returns the servers of the sticky clients' unrecorded connections, as release 0.2.0 has
+    /// stored them. They end with the first commit of their hash table at format level 3.
     pub fn client_servers(&self) -> &StickyTable {
         &self.records.client_servers
     }
@@ -519,12 +523,17 @@ impl State {
         current: Current,
         version: Option<ConfigVersion>,
     ) -> Result<(), Refusal> {
+        let (noted, has_notes) = (self.noted_offerings(), self.has_notes());
         let (catalog, health) = (&mut self.catalog, &mut self.health);
         let usage = Usage::new(&self.records.connections, &self.hashing, &self.leases);
-        let in_use = LazyCell::new(|| usage.servers_in_use());
+        let in_use = LazyCell::new(|| {
+            let mut servers = usage.servers_in_use();
+            servers.extend(SharedList::distinct(noted.values()).flatten());
+            servers
+        });
         let is_used = |id: ServerId| in_use.contains(&id);
         let servers = renumber(&catalog.servers, wanted_servers(&current), is_used)?;
-        let is_used = |id| usage.is_service_in_use(id);
+        let is_used = |id| noted.contains_key(&id) || usage.is_service_in_use(id);
         let mut services = renumber(&catalog.services, wanted_services(&current), is_used)?;
         for (id, entry) in &mut services {
             entry.former_allow = catalog.allowed_on(*id, &entry.removed_ports());
@@ -554,6 +563,10 @@ impl State {
             None => catalog.amendments = catalog.amendments.saturating_add(1),
         }
         catalog.current = Some(current);
+        self.hashing.retire(&noted, catalog);
+        if has_notes {
+            self.hashing.advance_version();
+        }
         self.roster.drop_stale_disabled_atms(catalog);
         health.drop_stale_returns(catalog, &slow_starts, |id| kept.contains(&id));
         if let Some((offered, mut failing)) = before {
@@ -598,6 +611,7 @@ impl State {
 
     pub(crate) fn edit_leases(&mut self) -> LeaseEditor<'_> {
         LeaseEditor {
+            has_notes: self.has_notes(),
             leases: &mut self.leases,
             hashing: &mut self.hashing,
             catalog: &self.catalog,

@@ -353,6 +353,26 @@ fn a_fork_commits_its_sets_but_keeps_its_unsynced_connections() {
 }
 
 #[test]
+fn no_connection_depends_on_a_request_that_may_never_be_committed() {
+    let mut state = active(web(&["a", "b"], &[100]));
+    state.roster.level = crate::level::Level::THIRD;
+    let mark = Control::MarkHashed {
+        epoch: epoch(&state),
+        services: vec![WEB],
+    };
+    Fork::apply_in_doubt(&mut state, Command::Control(mark));
+    assert!(!state.hashing(WEB).unwrap().is_hashed);
+
+    Fork::apply_in_doubt(&mut state, Command::Control(set("a", AdminState::Disable)));
+    let commit = Command::Control(hash_commit(&state));
+    Fork::apply_in_doubt(&mut state, commit);
+    assert_eq!(sets(&state, WEB), "ab>b");
+    // The sets agree again, but the cluster may have committed the one without `a`.
+    apply(&mut state, set("a", AdminState::Enable));
+    assert_eq!(state.hashing(WEB).unwrap().watched, [1, 2].map(ServerId));
+}
+
+#[test]
 fn a_server_that_was_removed_before_a_fork_leaves_after_the_merge() {
     let mut group = active(web(&["a", "b"], &[100]));
     apply(&mut group, web(&["b"], &[100]));

@@ -95,7 +95,8 @@ impl Farm {
             vip_port: self.0.services()[&service].ports.first(),
         };
         let sticky = self.0.sticky_rules().key_to_bind(service, client, server);
-        let sticky = sticky.filter(|_| self.0.hashing.has_client_servers(service));
+        let sticky =
+            sticky.filter(|_| self.0.has_notes() || self.0.hashing.has_client_servers(service));
         let mut changes = Vec::from_iter(sticky.map(|it| ConnectionChange::Stick(it, server)));
         changes.push(ConnectionChange::Open(key, server.into()));
         self.apply(Command::connections(Epoch(1), changes));
@@ -195,7 +196,7 @@ fn a_group_has_one_entry_for_a_client_and_no_hash_table() {
             assert_eq!(servers, [Some(server), Some(server), None]);
         }
         let hashing = |name| farm.0.hashing(farm.find(name, client.parse().unwrap())?);
-        assert!(hashing("web").is_none() && hashing("own").is_some());
+        assert!(hashing("web").is_none() && hashing("own").is_none());
     }
     assert_eq!(farm.0.sticky().len(), 2);
 }

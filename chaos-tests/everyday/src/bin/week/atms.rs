@@ -1,11 +1,12 @@
-//! Two real forwarders on the real replicated state. A fixed delay stands in for Raft.
+//! Two real forwarders on the real replicated state. A fixed delay stands in for Raft, and one
+//! notebook for the voters.
 
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use dataplane_core::testing::Recorder;
+use dataplane_core::testing::{Recorder, confirm_notes};
 use dataplane_core::{
     Forwarder, ForwardingTable, Frame, HashSeed, IfaceId, Interface, Lease, Limits, NextHop,
     Offload, OtherAtms, Replacement,
@@ -15,6 +16,7 @@ use model::command::{Command, Control, Response};
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, NodeId};
 use model::level::Level;
+use model::notes::Notebook;
 use model::state::{MemberEntry, State};
 
 use crate::network::{Segment, answer_arp, mac};
@@ -31,6 +33,7 @@ pub(crate) struct Atms {
     /// The ATM to which the network delivers frames, even if it has crashed.
     active: usize,
     next_hop: NextHop,
+    notebook: Notebook,
     /// The records that the active ATM has requested, in their order.
     records: Vec<ConnectionChange>,
     controls: Vec<Control>,
@@ -62,6 +65,7 @@ impl Atms {
             forwarders: ADDRESSES.map(boot),
             active: 0,
             next_hop: NextHop::new(route),
+            notebook: Notebook::default(),
             records: Vec::new(),
             controls: Vec::new(),
             commit_at: None,
@@ -147,8 +151,13 @@ impl Atms {
         self.forwarders[self.active].connections()
     }
 
-    /// Returns true if an earlier connection from `client` to `port` still has its record.
-    pub(crate) fn has_record(&self, client: std::net::SocketAddrV4, port: u16) -> bool {
+    /// Returns true if an earlier connection from `client` to `port` still has its entry.
+    pub(crate) fn has_entry(
+        &self,
+        client: std::net::SocketAddrV4,
+        port: u16,
+        now: Instant,
+    ) -> bool {
         self.state.services().keys().any(|&service| {
             let key = ConnectionKey {
                 client: (*client.ip()).into(),
@@ -156,7 +165,7 @@ impl Atms {
                 service,
                 vip_port: port,
             };
-            self.state.connections().get(&key).is_some()
+            (self.forwarders[self.active].progress(&key, now, |_| None)).is_some()
         })
     }
 
@@ -223,6 +232,7 @@ impl Atms {
     fn run(&mut self, atm: usize, now: Instant, call: impl FnOnce(&mut Forwarder, &mut Recorder)) {
         let (mut out, epoch) = (Recorder::default(), self.state.last_epoch());
         call(&mut self.forwarders[atm], &mut out);
+        while confirm_notes(&mut self.forwarders[atm], &mut self.notebook, now, &mut out) {}
         // An eviction precedes the connection that it makes room for.
         for key in out.closed {
             self.records.push(ConnectionChange::Close(key));
@@ -234,6 +244,9 @@ impl Atms {
         }
         for (key, update) in out.updated {
             self.records.push(ConnectionChange::Update(key, update));
+        }
+        for (service, seen) in out.settled {
+            self.records.push(ConnectionChange::Settle(service, seen));
         }
         if !out.marked.is_empty() {
             let services = out.marked;

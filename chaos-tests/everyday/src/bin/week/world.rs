@@ -83,8 +83,8 @@ impl World {
             && self.now + gap < end
         {
             self.run_timers(self.now + gap);
-            let is_reuse =
-                visit.port == site::COUNTED_PORT && self.atms.has_record(visit.from, visit.port);
+            let is_reuse = visit.port == site::COUNTED_PORT
+                && self.atms.has_entry(visit.from, visit.port, self.now);
             self.clients.begin(visit, is_reuse, self.now);
             self.deliver();
             let most = self.entries_max.entry(phase).or_default();

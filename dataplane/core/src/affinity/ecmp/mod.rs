@@ -19,7 +19,7 @@ use model::planted::{self, Bug};
 
 use super::recorder::Recorder;
 use super::{Decision, Target, schedule};
-use crate::conntrack::{Change, Connection, SyncState};
+use crate::conntrack::{Change, Connection, SyncEvent, SyncState};
 use crate::flow::Flow;
 use crate::frame::Packet;
 use crate::gate::TxPermit;
@@ -215,7 +215,7 @@ impl Ecmp {
                 cx.adopt(flow, hashed_server, None, &mut self.adoptions, now)
             };
         }
-        cx.flows.journal(Change::Hashed(flow));
+        cx.flows.journal(Change::Opened(flow));
         cx.flows.make_room(flow.service(), cx.counters, now, permit);
         let id = cx.open_hashed(flow, hashed_server, segment, now).ok();
         if let (None, Ok(service)) = (id, cx.service_mut(flow)) {
@@ -251,6 +251,7 @@ impl Ecmp {
         let proposal = proposal(cx, flow, wait.intent, recorded, now)?;
         let id = if let (Some(id), Some(_)) = (found, recorded) {
             cx.flows.connections.reopen_held(id, packet)?;
+            cx.flows.connections.sync(id, SyncEvent::OpenRequested);
             id
         } else {
             if let Some(id) = found {

@@ -207,7 +207,10 @@ impl Ecmp {
             }
             Err(reason) => reason,
         };
-        if matches!(reason, DropReason::NoConnection | DropReason::NoServer) {
+        if matches!(
+            reason,
+            DropReason::NoConnection | DropReason::NoServer | DropReason::ServersFull
+        ) {
             return Some(Resolution::Refuse(id, wait.frame, reason));
         }
         if wait.begins.is_none() {

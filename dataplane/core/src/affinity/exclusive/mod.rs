@@ -1,15 +1,18 @@
-//! Decides how to forward packets for addresses that a single ATM serves (ADR-0032). A packet goes
-//! to the server in its entry, waits for a record, or goes to its hashed server unrecorded.
-//! `opening` decides on new connections, and `records` handles the log.
+//! Decides how to forward packets for addresses that a single ATM serves. A packet goes to the
+//! server in its entry, waits for its note (ADR-0066), or goes to its hashed server (ADR-0032).
+//! `opening` decides on new connections, `notes` tells the voters, and `records` follows the log.
 //!
-//! Invariant: a live connection without a record always uses its hashed server in the service's
-//! `current` server set.
+//! Invariant: a live connection without a note or a record always uses its hashed server in the
+//! service's `current` server set.
 
-mod in_doubt;
+mod by_kernel;
+mod checkpoint;
+mod notes;
 mod opening;
-pub(crate) mod records;
+mod records;
+mod takeover;
+mod without_notes;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use conf::{Protocol, Replication};
@@ -28,9 +31,12 @@ use crate::table::services::CompiledService;
 use crate::tracker::context::Context;
 use crate::transport::{Segment, SegmentKind};
 use crate::{DropReason, Sink};
-pub(crate) use in_doubt::InDoubt;
+pub(crate) use by_kernel::KernelNote;
+use checkpoint::Checkpoints;
+use notes::Notes;
 use opening::Choice;
 pub(crate) use opening::Opening;
+use takeover::Takeover;
 
 /// At most 100 TCP connections a second are adopted, after a burst of 1,000. The limit is needed
 /// because each adoption writes a record, and forged segments are indistinguishable from real ones.
@@ -40,10 +46,9 @@ const ADOPTION_BURST: u32 = 1000;
 /// The policy for the addresses that this ATM forwards alone.
 #[derive(Debug)]
 pub(crate) struct Exclusive {
-    pub(crate) in_doubt: InDoubt,
-    /// Committed connections that have been evicted. Each is kept until the next record for its key
-    /// arrives. They remain in the replicated table, which bounds their number.
-    pub(crate) evicted: BTreeMap<Flow, Binding>,
+    pub(crate) notes: Notes,
+    pub(crate) checkpoints: Checkpoints,
+    takeover: Takeover,
     /// The quota for connections that get an entry without a handshake.
     pub(crate) adoptions: Limiter,
     pub(crate) nat: NatState,
@@ -54,8 +59,9 @@ pub(crate) struct Exclusive {
 impl Exclusive {
     pub(super) fn new() -> Self {
         Self {
-            in_doubt: InDoubt::new(),
-            evicted: BTreeMap::new(),
+            notes: Notes::default(),
+            checkpoints: Checkpoints::default(),
+            takeover: Takeover::default(),
             adoptions: Limiter::new(ADOPTION_INTERVAL, ADOPTION_BURST),
             nat: NatState::default(),
             next_marking: None,
@@ -74,9 +80,12 @@ impl Exclusive {
     ) -> Result<Decision, DropReason> {
         let (connections, now) = (&mut cx.flows.connections, packet.now);
         let Some(id) = connections.find(flow) else {
-            return self.decide_new(cx, flow, segment, packet, permit);
+            return self.decide_new(cx, (flow, None), segment, packet, permit);
         };
         connections.inherit(id);
+        if connections[id].is_void() {
+            return self.decide_new(cx, (flow, Some(id)), segment, packet, permit);
+        }
         let Ok(binding) = connections[id].usable_binding() else {
             // A pending outbound connection has sent nothing yet, so this cannot be a real reply.
             if cx.routing.table.is_outbound(flow) {
@@ -86,7 +95,7 @@ impl Exclusive {
             return Ok(Decision::Hold(id));
         };
         if cx.remove_reused_hashed(id, segment) {
-            return self.decide_new(cx, flow, segment, packet, permit);
+            return self.decide_new(cx, (flow, None), segment, packet, permit);
         }
         if matches!(segment.kind, SegmentKind::Syn | SegmentKind::Reset)
             && !cx.routing.table.is_outbound(flow)
@@ -133,9 +142,9 @@ impl Exclusive {
         let Some(server) = other else {
             return Ok(Decision::Forward(target));
         };
-        // The record of the connection that this one replaces may still be in the log.
+        // The connection that this one replaces may have a note or a record.
         let is_hashed =
-            planted::is(Bug::HashedDespiteRecord) && self.is_hashed(cx, (flow, server), packet);
+            planted::is(Bug::HashedDespiteRecord) && opening::is_hashed(cx, (flow, server), packet);
         self.admit(
             cx,
             (flow, Choice { server, is_hashed }),
@@ -206,13 +215,7 @@ impl Exclusive {
 /// or when a UDP flow must leave its server. Returns `None` if the flow keeps its server.
 #[cold]
 fn reschedule(cx: &mut Context<'_>, id: u32, now: Instant) -> Result<Option<ServerId>, DropReason> {
-    let entry = &cx.flows.connections[id];
-    // Do not reschedule while a sync record is in flight, or the record for the old server could be
-    // logged after the record for the new one.
-    if entry.record.is_requested() {
-        return Ok(None);
-    }
-    let (flow, before) = entry.owner();
+    let (flow, before) = cx.flows.connections[id].owner();
     let server = schedule::pick_server(cx, flow, now)?;
     Ok((server != before.server).then_some(server))
 }
@@ -227,7 +230,7 @@ pub(crate) fn collides(cx: &Context<'_>, flow: Flow, hashed_server: ServerId) ->
 /// Returns how a connection with this binding is replicated.
 fn replication(service: &CompiledService, binding: Binding) -> Replication {
     if binding.source_port.is_some() {
-        // A NAT port must be unique in the cluster, so the packet always waits for the record.
+        // A NAT port must be unique in the cluster, so the packet always waits for its note.
         Replication::Quorum
     } else if planted::is(Bug::ConnectionNotReplicated) {
         Replication::None

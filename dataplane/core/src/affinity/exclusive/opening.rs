@@ -1,4 +1,4 @@
-//! Decides how a connection opens: at which server, and whether its first packet waits for a record.
+//! Decides how a connection opens: at which server, and whether its first packet waits for a note.
 
 use conf::{Protocol, Replication};
 use model::Instant;
@@ -6,7 +6,6 @@ use model::connections::Binding;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
-use super::in_doubt::Abandoned;
 use super::{Exclusive, collides, replication};
 use crate::affinity::{Decision, Target, schedule};
 use crate::conntrack::SyncState;
@@ -21,7 +20,7 @@ use crate::{DropReason, Sink, nat};
 #[derive(Clone, Copy)]
 pub(super) struct Choice {
     pub(super) server: ServerId,
-    /// Set if any ATM would find this server by hash, so that no record must come first.
+    /// Set if any ATM would find this server by hash, so that it needs no note.
     pub(super) is_hashed: bool,
 }
 
@@ -30,7 +29,7 @@ pub(super) struct Choice {
 pub(crate) struct Opening {
     pub(crate) binding: Binding,
     pub(crate) record: SyncState,
-    /// Set if the first packet waits for the record.
+    /// Set if the first packet waits for its note.
     pub(crate) holds: bool,
     /// The existing entry with the same key, which this connection replaces.
     pub(crate) before: Option<u32>,
@@ -39,11 +38,11 @@ pub(crate) struct Opening {
 }
 
 impl Exclusive {
-    /// Decides how to handle a packet that matches no connection.
+    /// Decides how to handle a packet that matches no connection, but perhaps a void tombstone.
     pub(super) fn decide_new<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
-        flow: Flow,
+        (flow, tombstone): (Flow, Option<u32>),
         segment: &Segment,
         packet: &Packet<'_>,
         permit: &mut TxPermit<'_, S>,
@@ -53,10 +52,17 @@ impl Exclusive {
             let server =
                 schedule::server_of_callback(&cx.routing.table, &cx.flows.connections, flow)?;
             let is_hashed = cx.service(flow)?.hashing.opens_by_hash(now)
-                && self.is_hashed(cx, (flow, server), packet);
-            return self.admit(cx, (flow, Choice { server, is_hashed }), None, now, permit);
+                && is_hashed(cx, (flow, server), packet);
+            return self.admit(
+                cx,
+                (flow, Choice { server, is_hashed }),
+                tombstone,
+                now,
+                permit,
+            );
         }
         if !segment.opens {
+            tombstone.map_or(Ok(()), |_| Err(DropReason::NoConnection))?;
             return self.decide_unknown(cx, flow, segment, packet, permit);
         }
         let service = cx.service(flow)?;
@@ -70,20 +76,15 @@ impl Exclusive {
         if schedule::check_client_limit(cx, flow, now)? {
             return Ok(Decision::VerifyCount);
         }
-        let choice = self.choose(cx, flow, packet)?;
-        match self.admit(cx, (flow, choice), None, now, permit) {
+        let choice = Self::choose(cx, flow, packet)?;
+        match self.admit(cx, (flow, choice), tombstone, now, permit) {
             Err(DropReason::TableFull) => self.overflow_by_hash(cx, flow, packet),
             decided => decided,
         }
     }
 
     /// Chooses the server for a client's first packet.
-    fn choose(
-        &self,
-        cx: &mut Context<'_>,
-        flow: Flow,
-        packet: &Packet<'_>,
-    ) -> Result<Choice, DropReason> {
+    fn choose(cx: &mut Context<'_>, flow: Flow, packet: &Packet<'_>) -> Result<Choice, DropReason> {
         let now = packet.now;
         cx.service_mut(flow)?.end_ejections(now);
         // The packet may belong to a connection without an entry: a UDP flow, or one whose SYN is
@@ -95,7 +96,7 @@ impl Exclusive {
             (is_udp || hashing.has_hashed())
                 && service.takes(*server)
                 && hashing.keeps_on_hashed_server(flow, *server, now)
-                && self.may_go_unrecorded(cx, (flow, *server), packet)
+                && may_go_unnoted(cx, (flow, *server), packet)
         });
         if let Some(server) = unknown.filter(|_| is_udp) {
             cx.service_mut(flow)?.hashing.restart_scan();
@@ -105,24 +106,10 @@ impl Exclusive {
         let scheduling = cx.note_first_packet(flow, now)?;
         let server = match unknown {
             Some(server) => server,
-            None => {
-                let picked = schedule::pick_by(cx, flow, scheduling.by_hash, now)?;
-                self.server_of_retransmission(cx, flow).unwrap_or(picked)
-            }
+            None => schedule::pick_by(cx, flow, scheduling.by_hash, now)?,
         };
-        let is_hashed = scheduling.may_skip_record && self.is_hashed(cx, (flow, server), packet);
+        let is_hashed = scheduling.may_skip_note && is_hashed(cx, (flow, server), packet);
         Ok(Choice { server, is_hashed })
-    }
-
-    /// Returns the server of an abandoned record, if a first packet can avoid a wait by using it.
-    fn server_of_retransmission(&self, cx: &Context<'_>, flow: Flow) -> Option<ServerId> {
-        let Abandoned::One(server) = self.in_doubt.abandoned(flow) else {
-            return None;
-        };
-        let (service, sticky) = (cx.service(flow).ok()?, cx.flows.connections.sticky());
-        let is_free = sticky.server(flow).is_none_or(|it| it == server);
-        (service.replication == Replication::Async && service.takes(server) && is_free)
-            .then_some(server)
     }
 
     /// Admits a connection. It replaces `before`, a connection with the same flow key.
@@ -137,18 +124,23 @@ impl Exclusive {
         self.begin_marking(cx, flow, now);
         let (table, connections) = (&cx.routing.table, &cx.flows.connections);
         let (binding, displaced) = self.nat.bind(table, connections, flow, server, now)?;
-        // The record of a connection that this one evicts may still be in the log.
-        let follows_record = displaced.is_some_and(|id| !connections[id].record.is_local())
-            && !planted::is(Bug::HashedDespiteRecord);
+        // A successor would go by the note or the record of a connection that this one evicts.
+        let is_contradicted = [before, displaced].into_iter().flatten().any(|id| {
+            let bug = match connections[id].record == SyncState::Noted {
+                true => Bug::HashedDespiteNote,
+                false => Bug::HashedDespiteRecord,
+            };
+            !connections.is_unshared(id) && !planted::is(bug)
+        });
         let (record, holds) = match replication(cx.service(flow)?, binding) {
-            _ if is_hashed && !follows_record => (SyncState::Hashed, false),
+            _ if is_hashed && !is_contradicted => (SyncState::Hashed, false),
             Replication::None => (SyncState::Local, false),
-            Replication::Async => {
-                let may_lose = !self.in_doubt.abandoned(flow).agrees_with(server);
-                (SyncState::Requested, may_lose)
-            }
-            Replication::Quorum => (SyncState::Requested, true),
+            Replication::Async => (SyncState::Noted, false),
+            Replication::Quorum => (SyncState::Noted, !planted::is(Bug::NoteNotAwaited)),
         };
+        if record == SyncState::Noted {
+            self.notes.admit()?;
+        }
         if holds {
             connections.admit_pending(flow.service())?;
         }
@@ -156,9 +148,6 @@ impl Exclusive {
             let has_evicted = cx.flows.make_room(flow.service(), cx.counters, now, permit);
             let counts = cx.flows.connections.counts();
             counts.admit(flow.service(), has_evicted)?;
-        }
-        if holds && !self.in_doubt.has_capacity_for(flow) {
-            return Err(DropReason::PendingFull);
         }
         Ok(Decision::Open(Opening {
             binding,
@@ -169,46 +158,8 @@ impl Exclusive {
         }))
     }
 
-    /// Returns whether both hash tables give a new connection this server, and it may go there
-    /// without a record.
-    pub(super) fn is_hashed(
-        &self,
-        cx: &Context<'_>,
-        (flow, server): (Flow, ServerId),
-        packet: &Packet<'_>,
-    ) -> bool {
-        let is_stable = cx.service(flow).is_ok_and(|it| {
-            it.hashing.stable(flow) == Some(server)
-                || (planted::is(Bug::HashingIgnoresNext)
-                    && it.hashing.current(flow) == Some(server))
-        });
-        is_stable && self.may_go_unrecorded(cx, (flow, server), packet)
-    }
-
-    /// Returns whether a new connection may go to its hashed server without a record.
-    fn may_go_unrecorded(
-        &self,
-        cx: &Context<'_>,
-        (flow, server): (Flow, ServerId),
-        packet: &Packet<'_>,
-    ) -> bool {
-        let (table, connections) = (&cx.routing.table, &cx.flows.connections);
-        // A NAT connection from an ATM's own host needs a record. Replies to such a host are never
-        // matched to a hashed server by hash, because they may belong to health checks.
-        let is_from_atm = packet.frame.is_local() || cx.routing.is_atm_address(flow.client());
-        if is_from_atm && nat::reverse_key(table, flow, server.into()).is_some() {
-            return false;
-        }
-        let is_other = |address| address != flow.client();
-        (!self.in_doubt.contains(flow) || planted::is(Bug::HashedDespiteRecord))
-            && table.server(server).is_ok_and(|it| is_other(it.address))
-            && (connections.sticky().is_recorded(flow, server)
-                || planted::is(Bug::HashedBeforeBinding))
-            && !nat::is_taken(table, connections, flow, server, packet.now)
-    }
-
     /// Sends a first packet to its hashed server without an entry, because the table is full. Any
-    /// other server would need a record, for which there is no room.
+    /// other server would need a note, for which there is no room.
     #[cold]
     fn overflow_by_hash(
         &mut self,
@@ -224,7 +175,7 @@ impl Exclusive {
         // A connection without an entry could not be counted towards its client's limit.
         let server = of_flow.or(stable).filter(|server| {
             service.max_per_client.is_none()
-                && self.may_go_unrecorded(cx, (flow, *server), packet)
+                && may_go_unnoted(cx, (flow, *server), packet)
                 && !collides(cx, flow, *server)
                 && !planted::is(Bug::OverflowRefused)
         });
@@ -232,4 +183,33 @@ impl Exclusive {
         self.note_overflow(cx, flow, now);
         Ok(Decision::Forward(Target::untracked(server)))
     }
+}
+
+/// Returns whether both hash tables give a new connection this server, and it may go there
+/// without a note.
+pub(super) fn is_hashed(
+    cx: &Context<'_>,
+    (flow, server): (Flow, ServerId),
+    packet: &Packet<'_>,
+) -> bool {
+    let is_stable = cx.service(flow).is_ok_and(|it| {
+        it.hashing.stable(flow) == Some(server)
+            || (planted::is(Bug::HashingIgnoresNext) && it.hashing.current(flow) == Some(server))
+    });
+    is_stable && may_go_unnoted(cx, (flow, server), packet)
+}
+
+/// Returns whether a new connection may go to its hashed server without a note.
+fn may_go_unnoted(cx: &Context<'_>, (flow, server): (Flow, ServerId), packet: &Packet<'_>) -> bool {
+    let (table, connections) = (&cx.routing.table, &cx.flows.connections);
+    // A NAT connection from an ATM's own host needs a note. Replies to such a host are never
+    // matched to a hashed server by hash, because they may belong to health checks.
+    let is_from_atm = packet.frame.is_local() || cx.routing.is_atm_address(flow.client());
+    if is_from_atm && nat::reverse_key(table, flow, server.into()).is_some() {
+        return false;
+    }
+    let is_other = |address| address != flow.client();
+    table.server(server).is_ok_and(|it| is_other(it.address))
+        && connections.sticky().key(flow).is_none()
+        && !nat::is_taken(table, connections, flow, server, packet.now)
 }

@@ -12,8 +12,7 @@ use std::thread;
 
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
-use model::connections::phase::Update;
-use model::connections::{Binding, ConnectionChange, ConnectionKey};
+use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::VirtualServiceId;
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
@@ -88,10 +87,6 @@ impl Sink for Capture {
         self.last_use
     }
 
-    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        self.recorder.open(key, binding)
-    }
-
     fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         self.recorder.relay(iface, head, body);
     }
@@ -116,16 +111,8 @@ impl Sink for Capture {
         self.recorder.commit_hash_table(service, version)
     }
 
-    fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
-        self.recorder.update(key, update)
-    }
-
-    fn change_client(&mut self, change: ConnectionChange) -> bool {
-        self.recorder.change_client(change)
-    }
-
-    fn close(&mut self, key: ConnectionKey) -> bool {
-        self.recorder.close(key)
+    fn write(&mut self, change: ConnectionChange) -> bool {
+        self.recorder.write(change)
     }
 }
 

@@ -92,93 +92,39 @@ fn async_goes_at_once_and_is_recorded_and_none_is_not() {
 }
 
 #[test]
-fn a_full_replicator_is_a_named_refusal_and_leaves_nothing_behind() {
-    let mut rig = Rig::active();
-    rig.out.full = true;
-    for service in [QUORUM, ASYNC] {
-        assert_eq!(rig.tcp(1, service, SYN), drop(DropReason::ReplicatorFull));
+fn a_backlog_of_notes_is_a_named_refusal_and_leaves_nothing_behind() {
+    let (mut rig, mut table) = (Rig::active(), table());
+    (table.stamp, table.connections_max) = (Some(Default::default()), 1 << 20);
+    rig.install(table);
+    for port in 0..=u16::MAX {
+        let bytes = &mut tcp(port.max(1), ASYNC, SYN, b"").frame(ROUTER, ATM);
+        if port == 0 {
+            *bytes = tcp(1, QUORUM, SYN, b"").frame(ROUTER, ATM);
+        }
+        let (offload, waited) = Default::default();
+        let frame = Frame { bytes, offload };
+        let _sent = (rig.forwarder).receive(IfaceId::FIRST, frame, waited, rig.now, &mut *rig.out);
     }
-    assert_eq!((rig.forwarder.connections(), rig.sent().len()), (0, 0));
+    rig.oracle.is_off = true;
+    assert_eq!(rig.tcp(2, QUORUM, SYN), drop(DropReason::ReplicatorFull));
+    assert_eq!(rig.forwarder.connections(), 1 << 16);
+    rig.forwarder.take_notes();
+    assert_eq!(rig.tcp(2, QUORUM, SYN), Verdict::Held);
 }
 
 #[test]
-fn connections_that_have_bypassed_the_log_are_recorded_afterwards() {
-    let (mut rig, mut bypassing) = (Rig::active(), table());
-    bypassing.roles.bypasses_log = true;
-    rig.install(bypassing);
+fn a_record_that_is_lost_or_finds_no_room_is_requested_again() {
+    let mut rig = Rig::active();
     for (port, is_full) in [(1, false), (2, true)] {
         rig.out.full = is_full;
         assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
     }
-    rig.forwarder.refuse(key(1, 2), rig.now);
     rig.out.full = false;
     rig.out.opened.clear();
-    rig.install(table());
-    rig.sleep(3 * SECOND);
-    assert_eq!(
-        Vec::from_iter(rig.out.opened.iter().map(|it| it.0)),
-        [key(1, 2), key(2, 2)]
-    );
-}
-
-/// Returns a table in which the service at `QUORUM` has two servers with these weights.
-fn two_servers(weights: [u16; 2], bypasses_log: bool) -> ForwardingTable {
-    let (mut table, share) = (table(), [(0, weights[0]), (1, weights[1])]);
-    table.services[0] = virtual_service(1, VIP, Protocol::Tcp, QUORUM, &share);
-    table.services[0].replication = match bypasses_log {
-        true => Replication::Async,
-        false => Replication::Quorum,
-    };
-    table.roles.bypasses_log = bypasses_log;
-    table
-}
-
-#[test]
-fn a_retransmission_that_bypasses_the_log_gets_the_server_of_its_abandoned_record() {
-    let mut rig = Rig::active();
-    rig.install(two_servers([1, 1], false));
-    for port in [1, 2] {
-        assert_eq!(rig.tcp(port, QUORUM, SYN), Verdict::Held);
-        rig.forwarder.refuse(key(port, 1), rig.now);
-    }
-    let abandoned = std::mem::take(&mut rig.out.opened);
-    assert_ne!(abandoned[0].1, abandoned[1].1);
-    rig.install(two_servers([1, 1], true));
-    for port in [2, 1] {
-        assert_eq!(rig.tcp(port, QUORUM, SYN), Verdict::Transmit);
-    }
-    assert_eq!(rig.out.opened, [abandoned[1], abandoned[0]]);
-}
-
-#[test]
-fn a_retransmission_waits_if_the_server_of_its_abandoned_record_is_drained() {
-    let mut rig = Rig::active();
-    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
-    rig.forwarder.refuse(key(1, 1), rig.now);
-    rig.install(two_servers([0, 1], true));
-    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
-    assert_eq!(rig.tcp(2, QUORUM, SYN), Verdict::Transmit);
-}
-
-#[test]
-fn connections_that_have_bypassed_the_log_are_handed_over_in_a_move() {
-    use model::command::Control;
-    use model::ha::ownership::AddressRole;
-    let (mut rig, mut owning, mut moved) = (Rig::active(), table(), table());
-    let since = Some(Epoch(7));
-    (owning.roles.default, owning.roles.bypasses_log) = (AddressRole::Owner { since }, true);
-    rig.install(owning);
-    for port in [1, 2] {
-        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
-    }
-    rig.forwarder.refuse(key(1, 2), rig.now);
-    moved.roles.default = AddressRole::None;
-    rig.install(moved);
-    let Some(Control::HandOver { handover, .. }) = rig.forwarder.take_handover() else {
-        panic!("no handover");
-    };
-    let keys = handover.records.iter().map(|it| it.0);
-    assert_eq!(Vec::from_iter(keys), [key(1, 2), key(2, 2)]);
+    rig.sleep(SECOND);
+    assert_eq!(rig.record(), []);
+    rig.sleep(5 * SECOND);
+    assert_eq!(rig.out.opened, [(key(1, 2), ServerId(0).into())]);
 }
 
 #[test]
@@ -299,29 +245,32 @@ fn connections_are_evicted_in_order() {
 }
 
 #[test]
-fn a_hold_ends_after_a_second_and_a_late_record_makes_a_normal_connection() {
+fn a_hold_ends_after_a_second_and_a_late_record_is_closed() {
     let mut rig = Rig::active();
     assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
     rig.sleep(Duration::from_millis(990));
     assert_eq!(rig.forwarder.pending(), 1);
     rig.sleep(Duration::from_millis(120));
-    assert_eq!(rig.connections_and_pending(), (0, 0));
+    assert_eq!(rig.forwarder.pending(), 0);
     assert_eq!(rig.counters().held_dropped(DropReason::HoldExpired), 1);
-    rig.commit(&[open(1)]);
-    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Transmit);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), drop(DropReason::NoConnection));
+    assert_eq!(rig.record(), [key(1, 1)]);
+    assert_eq!(rig.forwarder.connections(), 0);
 }
 
 #[test]
-fn the_record_that_is_committed_first_decides_the_server() {
+fn a_late_record_of_another_server_is_replaced_before_the_packet_leaves() {
     let mut rig = Rig::active();
     let mut table = table();
     table.servers[1].method = ForwardingMethod::Tunnel;
     rig.install(table);
     assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
     rig.commit_open(key(1, 1), 1);
-    rig.forwarder.refuse(key(1, 1), rig.now);
+    rig.out.opened.clear();
+    assert_eq!((rig.record(), rig.sent().len()), (vec![key(1, 1)], 0));
+    rig.record();
     assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
-    assert_eq!(rig.sent_to(), [SERVERS[1]; 2]);
+    assert_eq!(rig.sent_to(), [SERVERS[0]; 2]);
 }
 
 #[test]
@@ -335,11 +284,7 @@ fn a_refused_record_drops_what_waited_and_leaves_what_did_not() {
     assert_eq!(rig.connections_and_pending(), (1, 0));
     rig.sleep(Duration::from_secs(60));
     assert_eq!(rig.forwarder.connections(), 0);
-    assert_eq!(
-        rig.out.closed,
-        [key(1, 1), key(1, 2)],
-        "an abandoned record may have been committed"
-    );
+    assert_eq!(rig.out.closed, []);
 }
 
 #[test]
@@ -391,11 +336,12 @@ fn expired_connections_close_in_one_batch() {
     let mut rig = Rig::active();
     for port in 1..=20 {
         assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
+        rig.record();
         rig.sleep(Duration::from_millis(100));
     }
-    rig.out.closed.clear();
     let mut batches = vec![];
     while rig.out.closed.len() < 20 {
+        assert!(rig.now < at(60_000));
         let before = rig.out.closed.len();
         rig.sleep(Duration::from_millis(50));
         if rig.out.closed.len() > before {
@@ -426,6 +372,7 @@ fn a_handshake_has_time_for_a_second_try() {
 fn a_half_open_connection_is_given_up_sooner() {
     let mut rig = Rig::active();
     assert_eq!(rig.tcp(1, ASYNC, SYN), Verdict::Transmit);
+    rig.record();
     rig.sleep(Duration::from_millis(15_900));
     assert_eq!(
         rig.tcp(1, ASYNC, SYN),
@@ -482,6 +429,7 @@ fn a_udp_exchange_lives_two_minutes_and_an_established_flow_five() {
     for (again_after, life) in [(1, 120), (10, 300)] {
         let mut rig = udp_rig(Replication::Async);
         assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
+        rig.record();
         rig.sleep(Duration::from_secs(again_after));
         assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
         rig.sleep(Duration::from_secs(life - 3));
@@ -509,11 +457,7 @@ fn a_udp_client_leaves_a_server_that_is_out_of_rotation() {
     assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
     install(&mut rig, 4, 1);
     assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
-    assert_eq!(
-        rig.forwarder.labels().server,
-        Some(ServerId(0)),
-        "its record is under way"
-    );
+    assert_eq!(rig.forwarder.labels().server, Some(ServerId(1)));
     let open = |server: u16| ConnectionChange::Open(key(1, 53), ServerId(server).into());
     rig.commit(&[open(0)]);
     assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);

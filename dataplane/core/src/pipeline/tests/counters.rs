@@ -96,11 +96,13 @@ fn removed_services_and_servers_lose_their_counters() {
 #[test]
 fn outcomes_of_held_frames_are_counted_by_service_and_server() {
     let mut rig = Rig::active();
+    let mut moved = table();
+    moved.services[0].share = vec![(ServerId(1), 1)].into();
     for port in 1..=4 {
+        rig.install(if port == 2 { moved.clone() } else { table() });
         assert_eq!(rig.tcp(port, QUORUM, SYN), Verdict::Held);
     }
     rig.commit_open(key(1, 1), 0);
-    // Another record was committed first, so the frame goes to that record's server.
     rig.commit_open(key(2, 1), 1);
     rig.forwarder.refuse(key(3, 1), rig.now);
     rig.sleep(Duration::from_millis(1_100));

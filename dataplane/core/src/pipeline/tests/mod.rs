@@ -8,10 +8,10 @@ mod bypass;
 mod capacity;
 mod capture;
 mod checker;
+mod cluster;
 mod connections;
 mod counters;
 mod counts;
-mod ecmp;
 mod fast_path;
 mod firewall;
 mod floating;
@@ -25,6 +25,7 @@ mod ifaces;
 mod invalidation;
 mod ipv6;
 mod lease;
+mod limits;
 mod local_delivery;
 mod nat;
 mod nat_ports;
@@ -59,10 +60,11 @@ use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
+use model::notes::Notebook;
 use pnet_packet::arp::{ArpOperations, ArpPacket};
 use pnet_packet::ipv4::Ipv4Packet;
 
-use crate::testing::{ACK, Packet, Packet6, SYN, arp, real_server, virtual_service};
+use crate::testing::{ACK, Packet, Packet6, SYN, arp, confirm_notes, real_server, virtual_service};
 use crate::{
     Counters, DropReason, Forwarder, ForwardingTable, Frame, HashSeed, IfaceId, Interface, Lease,
     Limits, MacAddr, NextHop, Offload, OtherAtms, RealServer, Replacement, Verdict, VirtualService,
@@ -445,6 +447,14 @@ impl Rig {
         let changes: Vec<_> = ended.iter().copied().map(ConnectionChange::Close).collect();
         self.commit(&changes);
         ended
+    }
+
+    /// Has a lone voter confirm all notes, and answer each collection.
+    fn exchange_notes(&mut self, notebook: &mut Notebook) {
+        self.sleep(Duration::ZERO);
+        while confirm_notes(&mut self.forwarder, notebook, self.now, &mut self.out) {
+            self.sleep(Duration::ZERO);
+        }
     }
 
     /// Opens a connection to the quorum service, and completes its handshake.

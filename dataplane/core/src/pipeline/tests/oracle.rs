@@ -39,6 +39,8 @@ pub(super) struct KernelOracle {
     pub(super) reports: Vec<Report>,
     /// Set if paths are reviewed only as often as in the daemon.
     pub(super) is_patient: bool,
+    /// Set by a test with more connections than the kernel's map holds.
+    pub(super) is_off: bool,
 }
 
 impl KernelOracle {
@@ -89,7 +91,7 @@ impl KernelOracle {
         iface: IfaceId,
         now: Instant,
     ) -> bool {
-        let Some(kernel) = borrow(&mut self.kernel) else {
+        let Some(kernel) = borrow(&mut self.kernel).filter(|_| !self.is_off) else {
             return false;
         };
         if !self.is_patient {
@@ -134,7 +136,7 @@ impl KernelOracle {
             sent.extend(kernel.test_run(frame, is_xdp).unwrap());
             assert_eq!(kernel.lost(), 0);
             is_outdated = false;
-            kernel.fast_path().unwrap().read_reports(|report| {
+            kernel.fast_path().unwrap().read_reports(|report, _| {
                 self.reports.push(*report);
                 let report = Reported::parse(&forwarder.pipeline.routing.table, report).unwrap();
                 if report.is_new {

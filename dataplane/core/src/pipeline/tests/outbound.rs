@@ -272,8 +272,9 @@ fn a_late_record_of_another_server_carries_nothing_of_this_one() {
     rig.commit(&[ConnectionChange::Open(key_of(4000), of_another)]);
     assert_eq!(sent(&mut rig), []);
     rig.out.opened.clear();
-    assert_eq!(connect_out(&mut rig, 4000), Verdict::Held);
-    assert_ne!(rig.out.opened[0].0.vip_port, 4000);
+    assert_eq!(rig.record(), [key_of(4000)]);
+    assert_eq!(sent(&mut rig), []);
+    assert_ne!(rig.out.opened[0].1.server, of_another.server);
 }
 
 #[test]

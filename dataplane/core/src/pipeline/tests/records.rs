@@ -84,6 +84,7 @@ fn handshakes_seen_in_an_earlier_ownership_do_not_count_as_half_open() {
     }
     rig.lease(2, at(3_600_000));
     assert_eq!(rig.tcp(26, ASYNC, SYN), Verdict::Transmit);
+    rig.commit_open(key(26, 2), 0);
     assert_eq!(rig.out.closed, [], "they may long be established");
     rig.sleep(Duration::from_secs(18));
     assert_eq!(rig.out.closed, [key(26, 2)]);
@@ -104,12 +105,12 @@ fn a_snapshot_replaces_what_came_from_records_and_nothing_else() {
     assert_eq!(rig.tcp(4, QUORUM, SYN), Verdict::Held);
     let all = [2, 5].map(|port| (key(port, 1), ServerId(0).into()));
     rig.replace(Replacement::new(all.into_iter().collect(), []));
-    assert_eq!(rig.connections_and_pending(), (4, 1));
+    assert_eq!(rig.forwarder.pending(), 0);
     for (port, service, verdict) in [
         (1, QUORUM, drop(DropReason::NoConnection)),
         (2, QUORUM, Verdict::Transmit),
         (3, UNREPLICATED, Verdict::Transmit),
-        (4, QUORUM, Verdict::Held),
+        (4, QUORUM, drop(DropReason::NoConnection)),
         (5, QUORUM, Verdict::Transmit),
     ] {
         assert_eq!(rig.tcp(port, service, ACK), verdict, "port {port}");

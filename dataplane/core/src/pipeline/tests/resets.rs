@@ -96,7 +96,7 @@ fn the_connection_ends_and_the_next_one_meets_another_server() {
     rig.install(table);
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"x")), Verdict::Reset);
     assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
-    assert_eq!(rig.out.closed, [key(1, 1)], "its record ends");
+    assert_eq!(rig.record(), [key(1, 1)], "its record ends");
     assert_eq!(rig.out.opened, [(key(1, 1), ServerId(1).into())]);
 }
 

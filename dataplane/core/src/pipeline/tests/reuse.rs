@@ -31,9 +31,9 @@ fn leaving() -> Rig {
 /// committed.
 fn check_held(rig: &mut Rig, first: &Packet, key: ConnectionKey) {
     assert_eq!(rig.packet(first), Verdict::Held);
+    rig.commit(&[ConnectionChange::Close(key)]);
     let (opened, binding) = rig.out.opened.pop().unwrap();
     assert_eq!(opened, key);
-    rig.commit(&[ConnectionChange::Close(key)]);
     assert_eq!((rig.sent().len(), rig.out.opened.len()), (0, 0));
     rig.commit(&[ConnectionChange::Open(key, binding)]);
     assert_eq!(rig.sent().len(), 1);
@@ -113,13 +113,16 @@ fn a_revived_connection_outlives_its_close_record_even_if_the_replicator_is_full
 }
 
 #[test]
-fn a_syn_that_cannot_be_recorded_is_dropped_and_its_retransmission_waits() {
+fn a_syn_waits_until_its_record_finds_room() {
     let mut rig = leaving();
-    let syn = tcp(1, QUORUM, SYN, b"");
     rig.out.full = true;
-    assert_eq!(rig.packet(&syn), drop(DropReason::ReplicatorFull));
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
+    rig.commit(&[close(1)]);
     rig.out.full = false;
-    check_held(&mut rig, &syn, key(1, 1));
+    rig.sleep(Duration::ZERO);
+    assert_eq!(rig.sent().len(), 0);
+    rig.record();
+    assert_eq!(rig.sent_to(), [SERVERS[0]]);
 }
 
 /// Without a local entry, the record would never be closed and would block its port.

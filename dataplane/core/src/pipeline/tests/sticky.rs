@@ -59,9 +59,16 @@ fn open(rig: &mut Rig, client: Ipv4Addr, port: u16) -> ServerId {
     assert_eq!(rig.packet(&syn), Verdict::Held);
     let (key, binding) = *rig.out.opened.last().unwrap();
     rig.commit(&[ConnectionChange::Open(key, binding)]);
+    commit_clients(rig);
     let ack = Packet::tcp((client, port), (VIP, QUORUM), ACK, b"");
     assert_eq!(rig.packet(&ack), Verdict::Transmit);
     binding.server
+}
+
+fn commit_clients(rig: &mut Rig) {
+    let is_stick = |it: &mut _| matches!(it, ConnectionChange::Stick(..));
+    let requested = Vec::from_iter(rig.out.clients.extract_if(.., is_stick));
+    rig.commit(&requested);
 }
 
 fn close(rig: &mut Rig, client: Ipv4Addr, port: u16) {
@@ -171,8 +178,7 @@ fn a_backup_learns_from_records_and_a_failover_gives_the_full_time() {
     let mut rig = Rig::backup();
     rig.install(compiled(CONFIG, 2).1);
     let server = ServerId(2);
-    rig.commit(&[ConnectionChange::Open(key(1, 1), server.into())]);
-    close(&mut rig, CLIENT, 1);
+    rig.commit(&[ConnectionChange::Stick(network(), server)]);
     pass(&mut rig, 300);
     assert_eq!(sticky_clients(&rig), 1, "a backup forgets nothing");
     rig.lease(1, rig.now + Duration::from_secs(3600));
@@ -368,6 +374,7 @@ fn a_client_that_returns_from_its_old_port_sticks_again() {
             rig.commit(&unstick);
         }
         rig.commit(&[ConnectionChange::Open(key(1, 1), server.into())]);
+        commit_clients(&mut rig);
         assert_eq!(open(&mut rig, CLIENT, 2), server);
     }
 }
@@ -379,8 +386,8 @@ fn a_connection_from_an_old_port_follows_its_client_to_another_server() {
     let server = open(&mut rig, CLIENT, 2);
     assert_ne!(server, before, "by turns");
     assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
-    assert_eq!(rig.out.opened.last(), Some(&(key(1, 1), server.into())));
     close(&mut rig, CLIENT, 1);
+    assert_eq!(rig.out.opened.last(), Some(&(key(1, 1), server.into())));
     rig.commit(&[ConnectionChange::Open(key(1, 1), server.into())]);
     assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
 }
@@ -419,6 +426,9 @@ fn a_client_sticks_again_from_the_port_of_a_large_upload() {
     rig.commit(&[ConnectionChange::Unstick(network())]);
     rig.out.opened.clear();
     assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Transmit);
-    assert_eq!(rig.out.opened, [(key(1, 1), server.into())]);
+    assert_eq!(
+        rig.out.clients,
+        [ConnectionChange::Stick(network(), server)]
+    );
     assert_eq!(open(&mut rig, CLIENT, 2), server);
 }

@@ -102,11 +102,11 @@ impl StateMachine {
                     state.set_members(&membership.nodes().map(|(id, _)| NodeId(*id)).collect());
                 }
                 EntryPayload::Normal(stored) => {
-                    let mut command = Command::decode(&stored.0).map_err(io::Error::other)?;
-                    if own.is_some() && epoch_of(&command) == own {
-                        command = Fork::without_waiting(&state, command);
-                    }
-                    let response = state.apply(command);
+                    let command = Command::decode(&stored.0).map_err(io::Error::other)?;
+                    let response = match own.is_some() && epoch_of(&command) == own {
+                        true => Fork::apply_in_doubt(&mut state, command),
+                        false => state.apply(command),
+                    };
                     deliveries.extend((!is_replaying).then(|| Delivery::after(&response, &state)));
                 }
             }

@@ -17,6 +17,7 @@ use crate::hashing::HashingTable;
 use crate::health::Availability;
 use crate::ids::{Epoch, ServerId};
 use crate::level::Level;
+use crate::planted::{self, Bug};
 use crate::state::State;
 use crate::state::records::ecmp::Proposer;
 
@@ -61,7 +62,13 @@ impl State {
         } else {
             self.leases.take_batch(epoch, batch)?;
         }
-        Ok(self.edit_records().apply(epoch, batch, seen, changes))
+        let mut response = self.edit_records().apply(epoch, batch, seen, changes);
+        if let Response::Connections { accepted, .. } = &mut response {
+            accepted.retain(|change| {
+                !matches!(*change, ConnectionChange::Settle(id, seen) if !self.settle(id, seen))
+            });
+        }
+        Ok(response)
     }
 
     pub(super) fn edit_records(&mut self) -> RecordEditor<'_> {
@@ -109,6 +116,10 @@ impl RecordEditor<'_> {
                         .connections
                         .record(&key)
                         .is_some_and(|(_, users)| users == RefSet::only(slot)) => {}
+                (
+                    Some(Ok(AddressRole::Ecmp { is_owner: true, .. })),
+                    ConnectionChange::Settle(..),
+                ) => {}
                 (Some(_), ConnectionChange::Open(key, _)) => {
                     refused.push((key, Refusal::OtherRole));
                     continue;
@@ -137,12 +148,17 @@ impl RecordEditor<'_> {
                     let rules = &self.catalog.sticky_rules;
                     if let Some(client) = rules.key_to_bind(key.service, key.client, binding.server)
                         && !self.hashing.has_client_servers(key.service)
-                        && !self.bind_client(client, binding.server, has_shares)
+                        && (self.level < Level::THIRD || planted::is(Bug::LateRecordBinds))
                     {
-                        accepted.push(ConnectionChange::Unstick(client));
-                        not_stuck += 1;
+                        let is_bound = self.bind_client(client, binding.server, has_shares);
+                        not_stuck += u32::from(!is_bound);
+                        accepted.push(match is_bound {
+                            true => ConnectionChange::Stick(client, binding.server),
+                            false => ConnectionChange::Unstick(client),
+                        });
                     }
                 }
+                ConnectionChange::Settle(..) => accepted.push(change),
                 // Closing is idempotent, so a duplicate is not an error.
                 ConnectionChange::Close(key) => {
                     self.records.close(self.catalog, &key);

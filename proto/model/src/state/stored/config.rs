@@ -490,6 +490,7 @@ impl Stored for AddServer {
         let offers = self.offers.iter().map(|offer| store::Offer {
             service: offer.service.clone(),
             weight: offer.weight.into(),
+            max_connections: offer.max_connections,
         });
         store::AddServer {
             server: self.server.clone(),
@@ -503,6 +504,7 @@ impl Stored for AddServer {
             Ok(Offer {
                 service: offer.service,
                 weight: narrow(offer.weight, "weight")?,
+                max_connections: offer.max_connections,
             })
         });
         Ok(Self {

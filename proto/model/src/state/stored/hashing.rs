@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{MalformedRecord, Stored, forms, from_forms, narrow};
+use crate::SharedList;
 use crate::command::BATCH_CHANGES_MAX;
 use crate::connections::ConnectionChange;
 use crate::connections::handover::Handover;
@@ -100,6 +101,23 @@ pub(super) fn hashing_from(
         all.insert(service_id(form.service)?, hashing);
     }
     Ok(all)
+}
+
+type Retired = (u32, SharedList<HashedServer>);
+
+pub(super) fn retired((service, (version, set)): (&VirtualServiceId, &Retired)) -> store::Retired {
+    store::Retired {
+        service: service.0.into(),
+        version: *version,
+        servers: forms(set.as_slice()),
+    }
+}
+
+pub(super) fn retired_from(
+    form: store::Retired,
+) -> Result<(VirtualServiceId, Retired), MalformedRecord> {
+    let servers = from_forms::<HashedServer>(form.servers)?;
+    Ok((service_id(form.service)?, (form.version, servers.into())))
 }
 
 pub(super) fn current_set(service: VirtualServiceId, set: &[HashedServer]) -> store::CurrentHomes {

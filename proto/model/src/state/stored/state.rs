@@ -13,7 +13,7 @@ use store::r#override::{Deadline as DeadlineForm, Mode as ModeForm};
 use super::command::{
     block_from, revoked_from, stored_block, stored_revoked, stored_token, token_from,
 };
-use super::hashing::{current_set, current_set_from, hashing, hashing_from};
+use super::hashing::{current_set, current_set_from, hashing, hashing_from, retired, retired_from};
 use super::parts::{parts, parts_from};
 use super::{
     MalformedRecord, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
@@ -115,6 +115,7 @@ impl State {
             amendments: self.catalog.amendments,
             splits_masks: self.catalog.splits_masks,
             homes_version: self.hashing.last_version,
+            retired: self.hashing.retired.iter().map(retired).collect(),
             down: down.iter().map(Stored::to_form).collect(),
             pending: pending.iter().map(Stored::to_form).collect(),
             pending_sticky: pending_sticky.iter().map(Stored::to_form).collect(),
@@ -179,6 +180,7 @@ impl State {
         catalog.sticky_rules = catalog.compile_sticky_rules();
         let disabled_atms = form.disabled_atms.into_iter();
         Ok(Self {
+            is_fork: false,
             catalog,
             roster: Roster {
                 level: Level(narrow(form.format_level, "format_level")?),
@@ -192,6 +194,7 @@ impl State {
             },
             hashing: HashingTable {
                 services: hashing_from(form.homes)?,
+                retired: all(form.retired, retired_from)?,
                 last_version: form.homes_version,
             },
             health: Health {

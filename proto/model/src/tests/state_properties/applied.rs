@@ -195,7 +195,8 @@ fn next_sets_follow_the_shares(before: &State, after: &State) -> Checked {
         if !has_hashed_server
             || entry.is_outbound()
             || (mask(after, *id).is_some()
-                && (after.level() == crate::level::Level::FIRST || entry.protocol == Protocol::Udp))
+                && (after.level() != crate::level::Level::SECOND
+                    || entry.protocol == Protocol::Udp))
         {
             share.clear();
         }
@@ -312,7 +313,8 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
     prop_assert_eq!(after.connections().iter().count(), len);
     let hashing = || {
         let services = after.hashing.services.values();
-        services.flat_map(|hashing| &hashing.current)
+        let retired = after.hashing.retired.values().flat_map(|it| &it.1);
+        services.flat_map(|hashing| &hashing.current).chain(retired)
     };
     if !matches!(response, Response::Applied(_)) {
         // An entry may disappear only if it is unconfigured and `CommitHashTable` removed it from
@@ -354,7 +356,7 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
             .iter()
             .any(|(key, _)| key.service == *id);
         prop_assert!(
-            entry.configured || is_used || after.hashing(*id).is_some(),
+            entry.configured || is_used || after.hashing(*id).is_some() || after.has_retired(*id),
             "service {} is kept for nothing",
             id
         );
@@ -411,22 +413,20 @@ fn clients_stick(before: &State, after: &State, response: &Response) -> Checked 
     {
         for change in accepted {
             match change {
-                ConnectionChange::Open(key, binding) => {
-                    if let Some(client) = after.sticky_rules().key(key.service, key.client)
-                        && !after.hashing.has_client_servers(key.service)
-                    {
-                        expected.insert(client, binding.server);
-                    }
+                ConnectionChange::Stick(client, server) => {
+                    expected.insert(*client, *server);
                 }
-                ConnectionChange::Stick(..)
-                | ConnectionChange::ClientServer(..)
+                ConnectionChange::ClientServer(..)
+                | ConnectionChange::Settle(..)
                 | ConnectionChange::Ecmp(..) => {
                     unreachable!("histories have no merge")
                 }
                 ConnectionChange::Unstick(client) => {
                     expected.remove(client);
                 }
-                ConnectionChange::Close(_) | ConnectionChange::Update(..) => {}
+                ConnectionChange::Open(..)
+                | ConnectionChange::Close(_)
+                | ConnectionChange::Update(..) => {}
             }
         }
         prop_assert!(*not_stuck as usize <= accepted.len());

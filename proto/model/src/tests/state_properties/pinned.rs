@@ -305,9 +305,10 @@ fn a_client_without_room_is_served_and_not_remembered() {
     let closed = |last: u8| ConnectionChange::Close(key(&format!("192.0.2.{last}"), 1));
     apply(&mut state, &[opened(1), opened(2), closed(1), closed(2)]);
     let unstuck = ConnectionChange::Unstick(client("192.0.2.3"));
+    let stuck = ConnectionChange::Stick(client("192.0.2.1"), SERV3);
     assert_eq!(
         apply(&mut state, &[opened(3), opened(1)]),
-        (vec![opened(3), unstuck, opened(1)], vec![], 1)
+        (vec![opened(3), unstuck, opened(1), stuck], vec![], 1)
     );
     assert_eq!((state.connections().len(), state.sticky().len()), (2, 2));
     // Lowering the limit evicts no sticky clients.

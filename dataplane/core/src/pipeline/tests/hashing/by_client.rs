@@ -1,17 +1,14 @@
-//! Tests the hashing of `sh` and `sticky` services, with two ATMs on the real replicated state.
+//! Tests `sh` and `sticky` services, with two ATMs on the real replicated state.
 
 mod groups;
 
 use std::collections::BTreeMap;
 use std::mem::take;
-use std::net::Ipv6Addr;
 
 use model::health::{AdminState, OverrideKey};
 use model::ids::NodeId;
 use model::level::Level;
 use model::state::command::{Command, Control};
-use model::state::fork::Fork;
-use model::state::merge::Merger;
 use model::state::{MemberEntry, State};
 use proptest::prelude::*;
 
@@ -25,17 +22,19 @@ struct Cluster {
     state: State,
     /// The active ATM and its backup.
     atms: [Rig; 2],
+    notebook: Notebook,
 }
 
 impl Cluster {
     fn new(options: &str) -> Self {
-        Self::at_level(options, Level::SECOND)
+        Self::at_level(options, Level::THIRD)
     }
 
     fn at_level(options: &str, level: Level) -> Self {
         let mut cluster = Self {
             state: State::default(),
             atms: [Rig::backup(), Rig::backup()],
+            notebook: Notebook::default(),
         };
         cluster.configure(&CONFIG.replace(STICKY, options));
         cluster.register(level);
@@ -72,6 +71,7 @@ impl Cluster {
     }
 
     fn forget_clients(&mut self) {
+        self.commit();
         let all = self
             .state
             .sticky()
@@ -98,8 +98,13 @@ impl Cluster {
         }
     }
 
+    fn confirm(&mut self) {
+        self.atms[0].exchange_notes(&mut self.notebook);
+    }
+
     /// Commits all requests of the active ATM.
     fn commit(&mut self) {
+        self.confirm();
         let (out, epoch) = (&mut self.atms[0].out, self.state.last_epoch());
         let (mut changes, services) = (take(&mut out.clients), take(&mut out.hash_commits));
         changes.extend(out.closed.drain(..).map(ConnectionChange::Close));
@@ -117,6 +122,7 @@ impl Cluster {
         self.atms
             .iter_mut()
             .for_each(|it| it.wait(seconds * SECOND));
+        self.confirm();
     }
 
     fn pass(&mut self, seconds: u32) {
@@ -146,6 +152,7 @@ impl Cluster {
             above: Epoch(0),
         });
         self.atms[0].take_over(self.state.last_epoch().0);
+        self.confirm();
     }
 
     /// Returns the server that gets a segment at once.
@@ -153,11 +160,12 @@ impl Cluster {
         self.atms[0].server_of(&segment(port, flags, u32::from(flags != SYN)))
     }
 
-    /// Opens a connection. Returns its server, and whether it has waited for the log.
+    /// Opens a connection. Returns its server, and whether it has waited.
     fn connect(&mut self, port: u16) -> (u16, bool) {
         let waits = self.send(port, SYN).is_none();
-        if waits {
-            self.commit();
+        match self.state.has_notes() {
+            true => self.confirm(),
+            false => self.commit(),
         }
         (self.send(port, ACK).unwrap(), waits)
     }
@@ -170,68 +178,40 @@ impl Cluster {
 }
 
 #[test]
-fn from_the_second_level_on_a_known_client_needs_no_log_and_survives_a_crash() {
+fn a_client_needs_no_log_and_survives_a_crash() {
     for options in [SH, STICKY, "sticky scheduler=wlc"] {
-        let mut cluster = Cluster::at_level(options, Level::FIRST);
+        let mut cluster = Cluster::new(options);
         let (server, _) = cluster.connect(1);
-        assert_eq!(cluster.connect(2), (server, true));
-        cluster.register(Level::SECOND);
-        assert_eq!(cluster.connect(3), (server, options != SH));
-        for port in 4..8 {
-            assert_eq!(cluster.connect(port), (server, false));
+        for port in 2..8 {
+            assert_eq!(cluster.connect(port), (server, options != SH));
             cluster.crash();
         }
+        assert!(cluster.state.connections().is_empty() && cluster.state.sticky().is_empty());
         assert!((1..8).all(|port| cluster.send(port, ACK) == Some(server)));
     }
-}
-
-#[test]
-fn a_client_of_long_standing_does_not_wait_at_the_successor() {
-    let mut cluster = Cluster::new(STICKY);
-    for port in 1..20 {
-        assert_eq!(cluster.visit(port), (0, port == 1));
-        cluster.pass(40);
-    }
-    cluster.crash();
-    assert_eq!(cluster.visit(20), (0, false));
-}
-
-#[test]
-fn a_client_that_returns_to_its_hashed_server_waits_for_its_binding() {
-    let mut cluster = Cluster::new("sticky scheduler=sh");
-    let (server, _) = cluster.connect(1);
-    cluster.forget_clients();
-    assert_eq!(
-        [2, 3].map(|port| cluster.connect(port)),
-        [(server, true), (server, false)]
-    );
 }
 
 /// Returns a cluster whose client has moved to server 1, and has the unrecorded connection of port
 /// 2 at server 0.
 fn moved() -> Cluster {
     let mut cluster = Cluster::new(STICKY);
-    assert_eq!(
-        [1, 2].map(|port| cluster.connect(port)),
-        [(0, true), (0, false)]
-    );
+    assert_eq!([1, 2].map(|port| cluster.connect(port).0), [0, 0]);
     cluster.forget_clients();
-    assert_eq!(cluster.connect(3), (1, true));
+    assert_eq!(cluster.visit(3).0, 1);
     cluster
 }
 
 #[test]
-fn a_client_that_has_moved_stays_there_and_gets_a_new_hashed_server() {
+fn a_client_that_has_moved_stays_there_when_its_old_connections_are_recorded() {
     let mut cluster = moved();
+    cluster.commit();
     cluster.pass(40);
-    assert_eq!(
-        [4, 5].map(|port| cluster.connect(port)),
-        [(1, true), (1, false)]
-    );
+    cluster.crash();
+    assert_eq!(cluster.connect(4).0, 1);
 }
 
 #[test]
-fn a_hashed_server_stays_for_a_half_closed_connection() {
+fn a_half_closed_connection_stays_behind_its_client() {
     let mut cluster = moved();
     cluster.send(2, FIN | ACK);
     cluster.pass(100);
@@ -239,51 +219,21 @@ fn a_hashed_server_stays_for_a_half_closed_connection() {
     assert_eq!(cluster.send(2, ACK), Some(0));
 }
 
+/// Release 0.2.0 has sent a known client's connections to a stored server, without a record.
 #[test]
-fn a_hashed_server_stays_for_a_silent_unsynced_connection_but_not_for_ever() {
-    let mut cluster = moved();
+fn a_stored_server_stays_for_a_silent_unsynced_connection_but_not_for_ever() {
+    let mut cluster = Cluster::at_level(STICKY, Level::SECOND);
+    let (server, _) = cluster.visit(1);
+    let client = cluster.state.sticky().iter().next().unwrap();
+    let stored = ConnectionChange::ClientServer(client.0, Some(client.1));
+    cluster.apply(Command::connections(Epoch(1), vec![stored]));
     cluster.crash();
+    cluster.register(Level::THIRD);
     cluster.pass(7000);
-    assert_eq!(cluster.send(2, ACK), Some(0));
+    assert_eq!(cluster.send(2, ACK), Some(server));
     cluster.pass(600);
     assert!(cluster.state.client_servers().is_empty());
-}
-
-#[test]
-fn no_connection_relies_on_a_hashed_server_whose_removal_is_in_flight() {
-    let mut cluster = Cluster::new("sticky scheduler=sh");
-    let (server, _) = cluster.visit(1);
-    cluster.forget_clients();
-    cluster.stall(31);
-    let removals = take(&mut cluster.atms[0].out.clients);
-    assert!(matches!(
-        removals[..],
-        [ConnectionChange::ClientServer(_, None)]
-    ));
-    assert_eq!(
-        [2, 3].map(|port| cluster.connect(port)),
-        [(server, true); 2]
-    );
-}
-
-#[test]
-fn a_client_whose_connections_find_the_table_full_does_not_expire() {
-    let mut cluster = Cluster::new(STICKY);
-    cluster.visit(1);
-    cluster.apply(Command::connections(
-        Epoch(1),
-        vec![ConnectionChange::Close(key(1, 1))],
-    ));
-    cluster.atms[0]
-        .forwarder
-        .pipeline
-        .flows
-        .connections
-        .set_limit(0, 1);
-    for port in 2..8 {
-        assert_eq!(cluster.visit(port), (0, false));
-        cluster.pass(40);
-    }
+    assert_eq!(cluster.send(2, ACK), Some(server));
 }
 
 #[test]
@@ -315,65 +265,11 @@ fn a_client_expires_after_it_has_closed_an_inherited_connection() {
 }
 
 #[test]
-fn a_merge_brings_the_hashed_servers_of_the_fork() {
-    let mut cluster = moved();
-    let mut group = cluster.state.clone();
-    cluster.pass(40);
-    cluster.connect(4);
-    let (fork, epoch) = (Fork::new(cluster.state), group.last_epoch());
-    assert_ne!(group.client_servers(), fork.state().client_servers());
-    let records = Merger::new(fork.state(), &group).records(fork.state(), &group, None);
-    group.apply(Command::connections(epoch, records));
-    assert_eq!(group.client_servers(), fork.state().client_servers());
-}
-
-#[test]
-fn the_kernel_serves_a_busy_services_clients_until_they_are_forgotten() {
-    for options in [SH, STICKY]
-        .into_iter()
-        .filter(|_| KernelOracle::is_there())
-    {
-        let mut cluster = Cluster::new(options);
-        let servers = Vec::from_iter((1..80).map(|port| cluster.visit(port).0));
-        assert_eq!(
-            cluster.atms[0].by_kernel(&segment(80, SYN, 0)),
-            Some(servers[0])
-        );
-        cluster.forget_clients();
-        assert_eq!(
-            cluster.atms[0].by_kernel(&segment(81, SYN, 0)).is_some(),
-            options == SH
-        );
-    }
-}
-
-#[test]
-fn the_kernel_masks_ipv6_clients_as_the_forwarder_does() {
-    let [vip, client] =
-        ["2001:db8::100", "2001:db8:1:2:3:4:5:7"].map(|it| it.parse::<Ipv6Addr>().unwrap());
-    for mask in [48, 64, 65, 128]
-        .into_iter()
-        .filter(|_| KernelOracle::is_there())
-    {
-        let mut cluster = Cluster::new(STICKY);
-        cluster.configure(
-            &CONFIG
-                .replace("10.1.0.100", &vip.to_string())
-                .replace("=24", &format!("={mask}")),
-        );
-        let syn = |flipped: u128, port| {
-            let client = Ipv6Addr::from_bits(client.to_bits() ^ flipped);
-            Packet6::tcp((client, port), (vip, QUORUM), SYN, b"").frame(ROUTER, ATM)
-        };
-        for port in 1..80 {
-            let _sent_or_held = cluster.atms[0].raw(&syn(0, port));
-            cluster.commit();
-        }
-        let last_bit = 1 << (128 - mask);
-        let is_known = [last_bit - 1, last_bit]
-            .map(|it| cluster.atms[0].frame_by_kernel(&syn(it, 99)).is_some());
-        assert_eq!(is_known, [true, false], "{mask}");
-    }
+fn the_kernel_serves_the_clients_of_a_busy_sh_service() {
+    let mut cluster = Cluster::new(SH);
+    let servers = Vec::from_iter((1..80).map(|port| cluster.visit(port).0));
+    let by_kernel = cluster.atms[0].by_kernel(&segment(80, SYN, 0));
+    assert_eq!(by_kernel, KernelOracle::is_there().then_some(servers[0]));
 }
 
 proptest! {
@@ -405,26 +301,8 @@ proptest! {
 #[test]
 fn each_planted_bug_fails_its_test() {
     use model::planted::Bug;
-    assert_found(&[
-        (
-            Bug::HashedBeforeBinding,
-            a_client_that_returns_to_its_hashed_server_waits_for_its_binding,
-        ),
-        (
-            Bug::LateRecordBinds,
-            a_client_that_has_moved_stays_there_and_gets_a_new_hashed_server,
-        ),
-        (
-            Bug::UsedClientRemoved,
-            a_hashed_server_stays_for_a_half_closed_connection,
-        ),
-        (
-            Bug::UnsyncedClientRemoved,
-            a_hashed_server_stays_for_a_silent_unsynced_connection_but_not_for_ever,
-        ),
-        (
-            Bug::RemovedClientUsed,
-            no_connection_relies_on_a_hashed_server_whose_removal_is_in_flight,
-        ),
-    ]);
+    assert_found(&[(
+        Bug::LateRecordBinds,
+        a_client_that_has_moved_stays_there_when_its_old_connections_are_recorded,
+    )]);
 }

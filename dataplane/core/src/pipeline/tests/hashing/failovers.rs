@@ -16,8 +16,8 @@ enum Step {
     Send(u16),
     /// The log commits up to this many requests.
     Commit(usize),
-    /// The requests in flight time out, but may still be committed.
-    TimeOut,
+    /// The oldest request in flight is lost.
+    Lose,
     Wait(Duration),
     Change(usize),
     Crash,
@@ -28,7 +28,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         12 => (1_u16..16).prop_map(Step::Send),
         6 => (1_usize..12).prop_map(Step::Commit),
-        1 => Just(Step::TimeOut),
+        1 => Just(Step::Lose),
         6 => (0_u64..3000).prop_map(|ms| Step::Wait(Duration::from_millis(ms))),
         1 => Just(Step::Wait(Duration::from_mins(70))),
         2 => (0..SETS.len()).prop_map(Step::Change),
@@ -77,14 +77,7 @@ impl Cluster {
         match step {
             Step::Send(port) => self.send(port),
             Step::Commit(count) => (0..count).for_each(|_| self.commit()),
-            Step::TimeOut => {
-                let active = &mut self.atms[0];
-                for request in &self.in_flight {
-                    if let Request::Change(ConnectionChange::Open(key, _)) = request {
-                        active.forwarder.refuse(*key, active.now);
-                    }
-                }
-            }
+            Step::Lose => _ = self.in_flight.pop_front(),
             Step::Wait(duration) => self.atms.iter_mut().for_each(|atm| atm.skip(duration)),
             Step::Change(at) => {
                 self.hashing.next = set(SETS[at]);

@@ -87,8 +87,9 @@ fn half_closed_downloads_doubtful_closes_and_long_udp_flows_are_recorded() {
     rig.forward(&segment(1, ACK, 2));
     rig.forward(&datagram(3));
     rig.wait(SECOND);
-    let keys: Vec<_> = rig.out.opened.iter().map(|it| it.0).collect();
-    assert_eq!(keys, [key(2, 1), key(1, 1), key(3, 50)]);
+    let mut keys: Vec<_> = rig.out.opened.iter().map(|it| it.0).collect();
+    keys.sort_by_key(|it| it.port);
+    assert_eq!(keys, [key(1, 1), key(2, 1), key(3, 50)]);
 }
 
 #[test]
@@ -128,29 +129,6 @@ fn a_named_scheduler_waits_however_busy_it_is() {
     }
 }
 
-#[test]
-fn the_default_scheduler_goes_by_hash_while_the_log_is_slow() {
-    let mut rig = default_rig();
-    assert_eq!(rig.packet(&segment(1, SYN, 0)), Verdict::Held);
-    rig.wait(SECOND / 2);
-    assert_eq!(rig.packet(&segment(2, SYN, 0)), Verdict::Held);
-    for port in 3..6 {
-        rig.wait(SECOND);
-        assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Transmit);
-    }
-    rig.record();
-    assert!(waits(&mut rig, 6));
-}
-
-#[test]
-fn a_prompt_refusal_does_not_make_the_log_slow() {
-    let mut rig = default_rig();
-    assert_eq!(rig.packet(&segment(1, SYN, 0)), Verdict::Held);
-    rig.forwarder.refuse(key(1, 1), rig.now);
-    rig.wait(SECOND);
-    assert_eq!(rig.packet(&segment(2, SYN, 0)), Verdict::Held);
-}
-
 /// Returns a rig that schedules by hash and has abandoned a sync record assigning `port` to server
 /// 0.
 fn abandoned(port: u16) -> Rig {
@@ -160,7 +138,7 @@ fn abandoned(port: u16) -> Rig {
     rig.out.opened.clear();
     rig.change(&server_sets(ALL, ALL, 1));
     rig.wait(2 * SECOND);
-    assert_eq!(rig.forwarder.connections(), 0);
+    assert_eq!(rig.forwarder.pending(), 0);
     rig
 }
 
@@ -169,8 +147,12 @@ fn a_key_whose_record_may_come_late_does_not_go_by_hash() {
     let port = port(1, 1);
     let mut rig = abandoned(port);
     assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
+    rig.sent();
     rig.commit_open(key(port, 1), 0);
-    assert_eq!(rig.last_server(), Some(0));
+    rig.commit(&[ConnectionChange::Close(key(port, 1))]);
+    assert_eq!(rig.last_server(), None);
+    rig.commit_open(key(port, 1), 1);
+    assert_eq!(rig.last_server(), Some(1));
 }
 
 #[test]
@@ -178,26 +160,11 @@ fn an_abandoned_key_goes_by_hash_again_once_it_is_closed() {
     let port = port(1, 1);
     let mut rig = abandoned(port);
     rig.wait(60 * SECOND);
-    assert_eq!(
-        rig.record(),
-        [key(port, 1)],
-        "one close, however long the log hangs"
-    );
-    assert_eq!(rig.connect_hashed(port), 1);
-}
-
-#[test]
-fn a_late_record_releases_no_packet_if_its_close_follows() {
-    let port = port(1, 1);
-    let mut rig = abandoned(port);
-    rig.wait(10 * SECOND);
-    assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
-    rig.sent();
+    assert_eq!(rig.out.closed, [], "a close must not overtake its open");
     rig.commit_open(key(port, 1), 0);
-    rig.commit(&[ConnectionChange::Close(key(port, 1))]);
-    assert_eq!(rig.last_server(), None);
-    rig.commit_open(key(port, 1), 1);
-    assert_eq!(rig.last_server(), Some(1));
+    rig.out.opened.clear();
+    assert_eq!(rig.record(), [key(port, 1)]);
+    assert_eq!(rig.connect_hashed(port), 1);
 }
 
 #[test]
@@ -265,23 +232,6 @@ fn with_a_full_table_a_client_is_served_on_its_hashed_server() {
     assert_eq!(rig.packet(&segment(hashed.next().unwrap(), SYN, 0)), full);
 }
 
-/// Each turn costs a disk sync on every ATM.
-#[test]
-fn a_quiet_service_takes_one_turn_a_second_in_the_long_run() {
-    let mut rig = Rig::serving(table_with(Scheduler::Auto, &server_sets(ALL, ALL, 1)));
-    let mut turns = |ports: std::ops::Range<u16>| {
-        let waits = |port: &u16| {
-            rig.record();
-            rig.wait(SECOND / 5);
-            rig.packet(&segment(*port, SYN, 0)) == Verdict::Held
-        };
-        ports.filter(waits).count()
-    };
-    assert_eq!(turns(1..301), 300);
-    turns(301..500);
-    assert_eq!(turns(500..600), 20);
-}
-
 #[test]
 fn a_drain_moves_a_finished_udp_exchange_but_not_a_handshake_of_several_datagrams() {
     let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
@@ -300,5 +250,7 @@ fn a_drain_moves_a_finished_udp_exchange_but_not_a_handshake_of_several_datagram
     rig.record();
     assert_eq!(rig.server_of(&datagram(flow)), Some(0));
     assert_eq!(rig.packet(&datagram(exchange)), Verdict::Held);
-    assert_eq!(rig.out.opened[0].1.server, ServerId(1));
+    rig.record();
+    rig.record();
+    assert_eq!(rig.last_server(), Some(1));
 }

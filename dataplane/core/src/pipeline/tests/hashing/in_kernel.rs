@@ -328,21 +328,17 @@ fn a_key_with_a_record_is_punted_until_that_is_closed() {
 }
 
 #[test]
-fn a_key_in_doubt_is_punted() {
+fn a_key_whose_record_may_come_late_is_punted() {
     let Some(mut rig) = busy(table_with(Scheduler::Maglev, &server_sets(FEWER, ALL, 1))) else {
         return;
     };
     rig.record();
     let syn = segment(port(0, 1), SYN, 0);
     assert_eq!(rig.packet(&syn), Verdict::Held);
-    rig.forwarder.refuse(key(port(0, 1), 1), rig.now);
-    rig.out.opened.clear();
+    rig.wait(2 * SECOND);
     rig.relearn(committed(ALL));
-    assert_eq!((rig.state(port(0, 1)), rig.by_kernel(&syn)), (None, None));
-    rig.wait(7 * SECOND);
+    assert_eq!(rig.by_kernel(&syn), None);
     assert!(rig.record().contains(&key(port(0, 1), 1)));
-    rig.revoke_lease();
-    rig.take_over(2);
     rig.burst();
     assert_eq!(rig.by_kernel(&syn), Some(0));
 }
@@ -624,7 +620,7 @@ fn an_old_binding_does_not_hide_the_next_handshake() {
     for (flags, offset) in [(ACK, 1), (RST, 1), (SYN, 99), (ACK, 100)] {
         let frame = segment(7, flags, offset).frame(ROUTER, ATM);
         rig.oracle.kernel().test_run(&frame, false).unwrap();
-        assert_eq!(rig.oracle.maps().read_reports(|_| ()), 1, "{flags}");
+        assert_eq!(rig.oracle.maps().read_reports(|_, _| ()), 1, "{flags}");
     }
 }
 
@@ -700,7 +696,7 @@ fn with_a_full_ring_connections_still_open_and_are_adopted_later() {
         assert!((0..REPORTS_MAX).all(|_| is_sent(7, SYN)));
         let sent = [(8, SYN), (8, ACK), (7, FIN | ACK)].map(|(port, flags)| is_sent(port, flags));
         assert_eq!(sent, [true, false, false]);
-        let read = maps.read_reports(|it| assert_eq!(it.flow.client_port.get(), 7));
+        let read = maps.read_reports(|it, _| assert_eq!(it.flow.client_port.get(), 7));
         assert_eq!(read, REPORTS_MAX);
     }
     rig.forwarder.replay_reports(maps, rig.now, &mut rig.out);
@@ -745,9 +741,9 @@ fn no_report_comes_after_a_withdrawal() {
             maps.set_reporting(true);
             std::thread::sleep(Duration::from_micros(50));
             maps.set_reporting(false);
-            read += maps.read_reports(|_| ());
+            read += maps.read_reports(|_, _| ());
             std::thread::sleep(Duration::from_micros(50));
-            late += maps.read_reports(|_| ());
+            late += maps.read_reports(|_, _| ());
         }
         is_done.store(true, Ordering::Relaxed);
         (sender.join().unwrap(), read, late)

@@ -30,7 +30,7 @@ fn an_unsynced_connection_is_adopted_on_its_old_hashed_server_and_recorded() {
     assert_eq!(rig.server_of(&segment(port, RST, 1)), Some(0));
     assert_eq!(rig.forwarder.connections(), 0);
     assert_eq!(rig.server_of(&segment(port, ACK, 1)), Some(0));
-    rig.wait(2 * SECOND);
+    rig.wait(3 * SECOND);
     assert_eq!(rig.out.opened, [(key(port, 1), ServerId(0).into())]);
     assert_eq!(rig.events(Event::ConnectionAdopted), 1);
 }

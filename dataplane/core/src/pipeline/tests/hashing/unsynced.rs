@@ -121,17 +121,6 @@ fn a_busy_service_waits_until_it_is_marked() {
 }
 
 #[test]
-fn a_slow_log_does_not_wait_for_the_mark() {
-    let unmarked = marked(false, server_sets(ALL, ALL, 1));
-    let mut rig = Rig::serving(table_with(Scheduler::Auto, &unmarked));
-    assert_eq!(rig.packet(&segment(1, SYN, 0)), Verdict::Held);
-    rig.wait(SECOND);
-    assert_eq!(rig.packet(&segment(2, SYN, 0)), Verdict::Transmit);
-    rig.wait(Duration::ZERO);
-    assert_eq!(rig.out.marked, [STREAMS]);
-}
-
-#[test]
 fn a_mark_that_a_merge_has_lost_is_requested_again() {
     let mut rig = Rig::serving(successor(true));
     rig.install(successor(false));

@@ -1,5 +1,8 @@
 //! Tests that a TCP and a UDP service of one sticky group meet at one server (ADR-0064).
 
+use model::state::fork::Fork;
+use model::state::merge::Merger;
+
 use super::*;
 
 const GROUP: &str = "sticky persist=60 sticky-group=g";
@@ -37,7 +40,7 @@ impl Cluster {
         });
     }
 
-    /// Returns the server that gets a client's first packet, at once or after the log's reply.
+    /// Returns the server that gets a client's first packet, at once or after its note.
     fn first_server(&mut self, packet: &Packet) -> u16 {
         let at_once = self.atms[0].server_of(packet);
         at_once.unwrap_or_else(|| {
@@ -74,7 +77,7 @@ fn both_protocols_of_each_client_meet_also_after_a_crash() {
 }
 
 #[test]
-fn a_datagram_follows_a_syn_that_still_waits_for_the_log() {
+fn a_datagram_follows_a_syn_that_still_waits_for_its_note() {
     let mut cluster = Cluster::with_group(GROUP, GROUP);
     let other = Ipv4Addr::new(192, 0, 2, 99);
     cluster.first_server(&Packet::tcp((other, 1), (VIP, QUORUM), SYN, b""));
@@ -136,7 +139,7 @@ fn a_client_expires_although_a_service_has_left_with_a_live_flow() {
 fn unrecorded_connections_survive_when_their_service_joins_a_group() {
     let mut cluster = Cluster::with_group("sticky persist=60", "");
     let (server, _) = cluster.connect(1);
-    assert_eq!(cluster.connect(2), (server, false));
+    assert_eq!(cluster.connect(2).0, server);
     cluster.configure(&file(GROUP, GROUP));
     cluster.crash();
     assert_eq!(
@@ -150,6 +153,7 @@ fn unrecorded_connections_survive_when_their_service_joins_a_group() {
 fn a_merge_brings_the_clients_of_a_group() {
     let mut cluster = Cluster::with_group(GROUP, GROUP);
     cluster.connect(1);
+    cluster.commit();
     let mut group = cluster.state.clone();
     cluster.administer_app("one", AdminState::Disable);
     cluster.datagram(1);

@@ -2,7 +2,8 @@
 //! server.
 //!
 //! ATMs apply the log late and may crash. Their proposals are delayed or lost, and any packet may
-//! reach any ATM. Meanwhile servers change, clients go idle, and ports are reused.
+//! reach any ATM. Meanwhile servers change, clients go idle, and ports are reused. `notes` has
+//! further events for addresses with one owner.
 
 use super::*;
 
@@ -24,26 +25,41 @@ struct Connection {
     server: Option<usize>,
     /// Set while P2 covers a retransmitted SYN: the first has arrived, and no ATM has lost entries.
     may_repeat: bool,
+    /// Set while a retransmitted SYN may wait at an ATM.
+    is_repeating: bool,
     is_established: bool,
     is_over: bool,
     /// The time of the latest packet that reached the server, or initially the time of the SYN.
     heard: Instant,
 }
 
-struct History {
-    cluster: Cluster,
+pub(super) struct History {
+    pub(super) cluster: Cluster,
     random: u64,
     connections: BTreeMap<u16, Connection>,
     is_down: [bool; 3],
+    weights: [u16; 3],
     /// The index of the slow ATM, which rarely applies log entries or has its proposals committed.
-    slow: usize,
+    pub(super) slow: usize,
     /// The number of packets that have reached their servers after the SYN.
-    checked: usize,
+    pub(super) checked: usize,
 }
 
 impl History {
+    pub(super) const fn new(cluster: Cluster, seed: u64) -> Self {
+        Self {
+            cluster,
+            random: seed,
+            connections: BTreeMap::new(),
+            is_down: [false; 3],
+            weights: [1; 3],
+            slow: usize::MAX,
+            checked: 0,
+        }
+    }
+
     /// Returns a random number. Uses Knuth's MMIX generator, so that seeds stay reproducible.
-    fn below(&mut self, bound: usize) -> usize {
+    pub(super) fn below(&mut self, bound: usize) -> usize {
         self.random = self
             .random
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -93,15 +109,21 @@ impl History {
             }
         }
         if choice >= 992 {
-            // A snapshot, a crash or a move loses entries. A client may abandon its handshake then.
-            let connections = self.connections.values_mut();
-            connections.for_each(|it| it.may_repeat = false);
+            self.abandon_handshakes();
         }
         self.check();
     }
 
+    /// A snapshot, a crash or a move loses the entries of hashed connections. A client may abandon
+    /// its handshake then.
+    pub(super) fn abandon_handshakes(&mut self) {
+        for it in self.connections.values_mut() {
+            (it.may_repeat, it.is_over) = (false, it.is_over || it.is_repeating);
+        }
+    }
+
     /// Advances the clock by a duration picked at random from `seconds`.
-    fn pass(&mut self, seconds: &[u32]) {
+    pub(super) fn pass(&mut self, seconds: &[u32]) {
         let duration = SECOND * seconds[self.below(seconds.len())];
         let now = self.cluster.now + duration;
         for connection in self.connections.values_mut() {
@@ -115,12 +137,12 @@ impl History {
         self.cluster.pass(duration);
     }
 
-    fn change_servers(&mut self) {
+    pub(super) fn change_servers(&mut self) {
         let server = self.below(3);
         if self.below(4) > 0 {
             let sets = [[1, 1, 0], [0, 1, 1], [1, 1, 1], [1, 1, 0]];
             let weights = sets[self.below(sets.len())];
-            return self.cluster.set_weights(weights);
+            return self.set_weights(weights);
         }
         // Only one server is down at a time.
         let server = self.is_down.iter().position(|it| *it).unwrap_or(server);
@@ -131,17 +153,30 @@ impl History {
         }
     }
 
+    pub(super) fn set_weights(&mut self, weights: [u16; 3]) {
+        let before = self.cluster.state.catalog().targets();
+        self.cluster.set_weights(weights);
+        self.weights = weights;
+        if self
+            .cluster
+            .state
+            .catalog()
+            .targets()
+            .keys()
+            .ne(before.keys())
+        {
+            (0..3).for_each(|it| self.cluster.set_health(it, !self.is_down[it]));
+        }
+    }
+
     /// Times out an ATM's oldest proposal, which may still be committed later.
-    fn lose_proposal(&mut self, atm: usize) {
+    pub(super) fn lose_proposal(&mut self, atm: usize) {
         let is_lost = self.below(2) == 0;
         let atm = &mut self.cluster.atms[atm];
         if let Some(Command::Connections { changes, .. }) = atm.proposed.front() {
             let opening = changes.iter().filter(|it| {
                 use model::connections::ecmp::EcmpChange::Acquire;
-                matches!(
-                    it,
-                    ConnectionChange::Open(..) | ConnectionChange::Ecmp(_, Acquire { .. })
-                )
+                matches!(it, ConnectionChange::Ecmp(_, Acquire { .. }))
             });
             for key in opening.filter_map(ConnectionChange::key) {
                 atm.rig.forwarder.refuse(*key, atm.rig.now);
@@ -153,7 +188,7 @@ impl History {
     }
 
     /// Sends the next packet from a random client port. Higher ports are picked less often.
-    fn send(&mut self, atm: usize) {
+    pub(super) fn send(&mut self, atm: usize) {
         let bound = if self.below(8) == 0 { PORTS } else { PORTS / 2 };
         let port = u16::try_from(self.below(bound.into())).unwrap() + 1;
         let (now, closes) = (self.cluster.now, self.below(8) == 0);
@@ -163,6 +198,7 @@ impl History {
             Some(it) if it.server.is_none() && now <= it.heard + SECOND => return,
             // The SYN-ACK is lost, so the client retransmits its SYN.
             Some(it) if it.may_repeat && !it.is_established && !it.is_over && closes => {
+                it.is_repeating = true;
                 (it.number, SYN | REPEATED)
             }
             Some(it) if it.server.is_some() && !it.is_over => {
@@ -177,6 +213,7 @@ impl History {
                 number,
                 server: None,
                 may_repeat: false,
+                is_repeating: false,
                 is_established: false,
                 is_over: false,
                 heard: now,
@@ -190,11 +227,16 @@ impl History {
             8,
             sequence,
         );
-        let _checked_by_its_frames = self.cluster.receive(atm, &packet);
+        let verdict = self.cluster.receive(atm, &packet);
+        println!("  port {port}, connection {number}, flags {flags}, at ATM {atm}: {verdict:?}");
+        let is_live = |it: &Connection| it.server.is_some() && !it.is_over;
+        let is_lost =
+            verdict == drop(DropReason::NoConnection) && is_live(&self.connections[&port]);
+        assert!(!is_lost, "wrong server for port {port}: none");
     }
 
     /// Checks the frames that the ATMs have sent.
-    fn check(&mut self) {
+    pub(super) fn check(&mut self) {
         let atms = self.cluster.atms.iter_mut();
         let frames: Vec<_> = atms.flat_map(|atm| atm.rig.sent()).collect();
         for frame in frames.iter().filter(|frame| frame[12..14] == [8, 0]) {
@@ -219,8 +261,9 @@ impl History {
                     "wrong server for port {port}'s SYN"
                 );
                 connection.is_over |= !is_kept;
+                connection.is_repeating = false;
             } else if tcp[13] == SYN {
-                connection.may_repeat = server.is_some();
+                connection.may_repeat = server.is_some_and(|it| self.weights[it] != REMOVED);
                 connection.server = server;
                 connection.is_over = server.is_some_and(|server| self.is_down[server]);
             } else {
@@ -236,14 +279,8 @@ fn run(seeds: std::ops::Range<u64>) {
     let (mut checked, steps) = (0, seeds.clone().count() * STEPS);
     for seed in seeds {
         println!("seed {seed}");
-        let mut history = History {
-            cluster: Cluster::new(if seed % 4 == 3 { "wrr" } else { "auto" }),
-            random: seed,
-            connections: BTreeMap::new(),
-            is_down: [false; 3],
-            slow: 3,
-            checked: 0,
-        };
+        let cluster = Cluster::new(if seed % 4 == 3 { "wrr" } else { "auto" });
+        let mut history = History::new(cluster, seed);
         for _ in 0..STEPS {
             history.step();
         }

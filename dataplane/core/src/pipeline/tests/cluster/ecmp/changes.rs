@@ -31,7 +31,7 @@ impl Cluster {
 
     /// Applies the configuration with these weights, and with `NumConnections`.
     fn set_limit(&mut self, weights: [u16; 3], limit: usize) {
-        let text = configuration(self.scheduler, weights);
+        let text = configuration(self.scheduler, weights, true);
         let text = text.replace("EndAtmPool", &format!("NumConnections {limit}\nEndAtmPool"));
         self.control(Control::apply_text(&text, BTreeMap::new(), None, "atm").unwrap());
     }
@@ -58,7 +58,7 @@ fn a_connection_keeps_its_server_when_its_port_moves_to_another_service() {
         cluster.wait(SECOND);
     };
     let (text, web) = (
-        configuration("maglev", [1, 1, 0]),
+        configuration("maglev", [1, 1, 0], true),
         format!("web tcp:{QUORUM}"),
     );
     for is_ecmp in [true, false] {
@@ -82,7 +82,7 @@ fn a_connection_keeps_its_server_when_its_port_moves_to_another_service() {
 
 #[test]
 fn a_sticky_client_keeps_its_server_while_another_port_leaves_the_service() {
-    let text = configuration("auto", [1, 1, 1]);
+    let text = configuration("auto", [1, 1, 1], false);
     let web = format!("web tcp:{QUORUM} connect");
     let both = text.replace(&web, &format!("web tcp:{QUORUM},80 connect sticky"));
     let split = text.replace(&web, &format!("mail tcp:80 none\nService {web} sticky"));

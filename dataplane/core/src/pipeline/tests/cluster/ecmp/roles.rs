@@ -47,6 +47,7 @@ fn an_address_moves_with_its_connections_and_leaves_the_others_alone() {
 #[test]
 fn only_the_owner_expires_a_record_and_its_time_starts_with_the_move() {
     let mut cluster = Cluster::unshared("wrr");
+    cluster.loses_updates = true;
     cluster.after_commit(0, &segment(7, SYN));
     cluster.at_once(0, &segment(7, ACK));
     cluster.wait(100 * MINUTE);
@@ -68,8 +69,7 @@ fn connections_survive_sharing_and_its_end() {
     for scheduler in ["wrr", "auto"] {
         let mut cluster = Cluster::unshared(scheduler);
         let before = cluster.after_commit(0, &segment(7, SYN));
-        cluster.give(VIP, 0, true);
-        cluster.run();
+        cluster.share();
         assert_eq!(cluster.after_commit(1, &segment(7, ACK)), before);
         assert_eq!(
             cluster.users(7),

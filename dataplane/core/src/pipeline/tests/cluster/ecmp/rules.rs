@@ -49,12 +49,12 @@ fn a_shared_address_admits_only_the_allowed_clients() {
 #[test]
 fn removed_services_and_ports_still_admit_only_the_allowed_clients() {
     const RESTRICTED: &str = "auto allow=198.51.100.0/24";
-    let open = configuration("auto", [1, 1, 0]);
+    let open = configuration("auto", [1, 1, 0], true);
     let port = format!("tcp:{QUORUM} ");
     let without_service = open.replace(&port, "tcp:9 ");
-    let without_vip = open.replace(&format!("Host {VIP}\n"), "Host 10.1.0.102\n");
+    let without_vip = open.replace(&format!("Host {VIP} "), "Host 10.1.0.102 ");
     let two_ports =
-        configuration(RESTRICTED, [1, 1, 0]).replace(&port, &format!("tcp:9,{QUORUM} "));
+        configuration(RESTRICTED, [1, 1, 0], true).replace(&port, &format!("tcp:9,{QUORUM} "));
     for versions in [
         vec![&without_service],
         vec![&without_vip],
@@ -145,6 +145,7 @@ fn a_user_that_has_asked_to_leave_must_join_again() {
 #[test]
 fn the_owner_expires_the_records_of_a_closed_lease_with_fresh_times() {
     let mut cluster = Cluster::new("wrr");
+    cluster.loses_updates = true;
     cluster.after_commit(2, &segment(7, SYN));
     cluster.at_once(2, &segment(7, ACK));
     cluster.wait(100 * MINUTE);

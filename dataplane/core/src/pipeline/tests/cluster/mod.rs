@@ -1,9 +1,10 @@
-//! Tests of several forwarders that share a log (ADR-0037). Each applies it at its own pace.
+//! Tests of several forwarders that share a log and the voters' notebooks. Each applies the log at
+//! its own pace.
 
-mod changes;
-mod cluster;
-mod roles;
-mod rules;
+mod ecmp;
+mod history;
+mod notes;
+mod voters;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
@@ -14,8 +15,10 @@ use model::ha::node_leases::LeaseChange;
 use model::ha::ownership::AddressRole;
 use model::health::{CheckTarget, HealthVerdict};
 use model::ids::NodeId;
+use model::level::Level;
 use model::state::{MemberEntry, State};
 
+use self::voters::{Member, Membership, Sender};
 use super::blind::numbered;
 use super::*;
 use crate::Event;
@@ -27,21 +30,26 @@ const OWNERSHIP: Epoch = Epoch(1);
 const MINUTE: Duration = Duration::from_mins(1);
 const TCP_SILENCE: Duration = Duration::from_mins(124);
 
-fn configuration(scheduler: &str, weights: [u16; 3]) -> String {
-    let [a, b, c] = weights;
+/// The weight of a server that the configuration leaves out.
+const REMOVED: u16 = u16::MAX;
+
+fn configuration(scheduler: &str, weights: [u16; 3], is_shared: bool) -> String {
+    let options = ["", "announce=bgp active=all"][usize::from(is_shared)];
+    let (mut servers, mut pool) = (String::new(), String::new());
+    for (server, weight) in weights.into_iter().enumerate().filter(|it| it.1 != REMOVED) {
+        let (name, method) = [("a", "tunnel"), ("b", "direct"), ("c", "tunnel")][server];
+        servers += &format!("Server {name} {} {method}\n", SERVERS[server]);
+        pool += &format!("AddServer {name} web/{weight} dns/{weight}\n");
+    }
     format!(
         "Services\n\
          Service web tcp:{QUORUM} connect scheduler={scheduler}\n\
          Service dns udp:{UDP} none scheduler={scheduler}\n\
          EndServices\n\
-         Servers\n\
-         Server a 10.1.0.1 tunnel\nServer b 10.1.0.2 direct\nServer c 10.1.0.3 tunnel\n\
-         EndServers\n\
-         ServerPool P\n\
-         AddServer a web/{a} dns/{a}\nAddServer b web/{b} dns/{b}\nAddServer c web/{c} dns/{c}\n\
-         EndServerPool\n\
+         Servers\n{servers}EndServers\n\
+         ServerPool P\n{pool}EndServerPool\n\
          AtmPool ATMs\nAddAtm 10.1.0.10\nAddAtm 10.1.0.11\nAddAtm 10.1.0.12\nEndAtmPool\n\
-         VirtualHost {VIP}\nAddAtmPool ATMs\nAddServerPool P\nEndVirtualHost\n\
+         VirtualHost {VIP} {options}\nAddAtmPool ATMs\nAddServerPool P\nEndVirtualHost\n\
          VirtualHost {OTHER_VIP}\nAddAtmPool ATMs\nAddServerPool P\nEndVirtualHost\n"
     )
 }
@@ -62,14 +70,27 @@ struct Atm {
     batch: u64,
     /// The commands that have been proposed but not yet committed.
     proposed: VecDeque<Command>,
+    sender: Sender,
 }
 
-/// Three ATMs. The first initially owns both VIPs.
+/// Three ATMs, unless a test says otherwise. The first initially owns both VIPs.
 struct Cluster {
     scheduler: &'static str,
+    /// The format level that an ATM announces when it starts.
+    reads: Level,
     state: State,
     log: Vec<Entry>,
     atms: Vec<Atm>,
+    /// The ATMs, followed by witnesses and by hosts that may join.
+    members: [Member; 5],
+    membership: Membership,
+    /// Every page of notes that has been written.
+    pages: Vec<model::notes::Item>,
+    /// Set if no update of a record's phase is committed.
+    loses_updates: bool,
+    weights: [u16; 3],
+    /// Whether `VIP` has `active=all`.
+    is_shared: bool,
     now: Instant,
 }
 
@@ -77,17 +98,31 @@ impl Cluster {
     /// Returns a cluster in which `VIP` is an ECMP address and the third server has weight 0.
     fn new(scheduler: &'static str) -> Self {
         let mut cluster = Self::unshared(scheduler);
-        cluster.give(VIP, 0, true);
-        cluster.run();
+        cluster.share();
         cluster
     }
 
     fn unshared(scheduler: &'static str) -> Self {
+        Self::of(3, 3, scheduler)
+    }
+
+    fn of(atms: usize, voters: usize, scheduler: &'static str) -> Self {
+        Self::at_level(Level::newest(), (atms, voters), scheduler)
+    }
+
+    fn at_level(reads: Level, (atms, voters): (usize, usize), scheduler: &'static str) -> Self {
         let mut cluster = Self {
             scheduler,
+            reads,
             state: State::default(),
             log: Vec::new(),
             atms: Vec::new(),
+            members: Default::default(),
+            membership: Membership::of(voters),
+            pages: Vec::new(),
+            loses_updates: false,
+            weights: [0; 3],
+            is_shared: false,
             now: at(0),
         };
         cluster.set_weights([1, 1, 0]);
@@ -112,6 +147,9 @@ impl Cluster {
             let started = cluster.start(atm);
             cluster.atms.push(started);
         }
+        (atms..3).for_each(|atm| cluster.close(atm));
+        cluster.atms.truncate(atms);
+        assert_eq!(cluster.state.level(), reads);
         cluster.run();
         cluster
     }
@@ -123,7 +161,7 @@ impl Cluster {
             starts: self.log.len() as u64,
             start: start.clone(),
             name: format!("10.1.0.1{atm}"),
-            reads: model::level::Level::newest(),
+            reads: self.reads,
             ..MemberEntry::default()
         };
         self.control(Control::Register { node, member });
@@ -141,6 +179,7 @@ impl Cluster {
             reached: Epoch(0),
             batch: 0,
             proposed: VecDeque::new(),
+            sender: Sender::new(atm, self.membership.clone()),
         };
         started.load(&self.state, self.log.len());
         started.rig.lease(started.lease.0, at(u64::MAX / 4_000_000));
@@ -150,6 +189,7 @@ impl Cluster {
 
     /// Closes an ATM's lease and restarts the ATM. Its proposals may still be in flight.
     fn restart(&mut self, atm: usize) {
+        self.forget(atm);
         self.close(atm);
         let started = self.start(atm);
         let proposed = take(&mut self.atms[atm].proposed);
@@ -169,7 +209,10 @@ impl Cluster {
         let response = self.state.apply(command);
         if let Response::Connections { accepted, .. } = &response {
             self.log.push(Entry::Changes(accepted.clone()));
-        } else if !matches!(response, Response::Refused(_) | Response::Changed(false)) {
+        }
+        let is_void = matches!(response, Response::Refused(_) | Response::Changed(false));
+        let has_records = matches!(response, Response::Connections { .. });
+        if response.changes_forwarding() || !(is_void || has_records) {
             self.log
                 .push(Entry::Table(Box::new(self.state.for_forwarding())));
         }
@@ -199,16 +242,41 @@ impl Cluster {
         });
     }
 
+    /// Returns the ATM that the log has made the owner of `VIP`.
+    fn owner(&self) -> Option<usize> {
+        let owner = self.state.owner_of(VIP.into())?;
+        (0..self.atms.len()).find(|it| voters::node(*it) == owner.node)
+    }
+
+    fn set_shared(&mut self, is_shared: bool) {
+        self.is_shared = is_shared;
+        self.set_weights(self.weights);
+    }
+
+    /// Makes `VIP` an ECMP address, as the controller does.
+    fn share(&mut self) {
+        self.set_shared(true);
+        self.run();
+        let began = self.now;
+        while !self.state.may_share(VIP.into()) {
+            assert!(self.now < began + 5 * SECOND);
+            self.wait(SECOND);
+        }
+        self.give(VIP, self.owner().unwrap(), true);
+        self.run();
+    }
+
     fn set_weights(&mut self, weights: [u16; 3]) {
-        let text = configuration(self.scheduler, weights);
+        let text = configuration(self.scheduler, weights, self.is_shared);
+        self.weights = weights;
         self.control(Control::apply_text(&text, BTreeMap::new(), None, "atm").unwrap());
     }
 
     fn set_health(&mut self, server: usize, healthy: bool) {
         let mut servers = self.state.servers().iter();
-        let (id, _) = servers
-            .find(|(_, it)| it.address == SERVERS[server])
-            .unwrap();
+        let Some((id, _)) = servers.find(|(_, it)| it.address == SERVERS[server]) else {
+            return;
+        };
         let targets: Vec<CheckTarget> = self
             .state
             .catalog()
@@ -236,7 +304,7 @@ impl Cluster {
         let open = self.atms.iter().filter(is_open);
         let report = |atm: &Atm| (atm.lease, atm.reached, atm.rig.forwarder.recorded_version());
         let reports: Vec<_> = open.map(report).collect();
-        for &(lease, last_epoch, _) in &reports {
+        for (lease, last_epoch, _) in reports.clone() {
             self.change_lease(LeaseChange::Reached { lease, last_epoch });
         }
         if let Some(version) = reports.iter().map(|it| it.2).min().flatten() {
@@ -249,9 +317,12 @@ impl Cluster {
 
     /// Commits an ATM's oldest proposal. Returns `false` if it has none.
     fn propose(&mut self, atm: usize) -> bool {
-        let Some(command) = self.atms[atm].proposed.pop_front() else {
+        let Some(mut command) = self.atms[atm].proposed.pop_front() else {
             return false;
         };
+        if let (Command::Connections { changes, .. }, true) = (&mut command, self.loses_updates) {
+            changes.retain(|it| !matches!(it, ConnectionChange::Update(..)));
+        }
         let stored = command.encode(self.state.level());
         if let Response::Connections { refused, .. } =
             self.commit(Command::decode(&stored).unwrap())
@@ -265,8 +336,8 @@ impl Cluster {
     }
 
     /// Applies the next log entry on an ATM. Returns `false` if the ATM is up to date.
-    fn apply(&mut self, atm: usize) -> bool {
-        let atm = &mut self.atms[atm];
+    fn apply(&mut self, index: usize) -> bool {
+        let atm = &mut self.atms[index];
         let Some(entry) = self.log.get(atm.applied) else {
             return false;
         };
@@ -276,13 +347,14 @@ impl Cluster {
             Entry::Changes(changes) => atm.rig.commit(changes),
         }
         atm.tick();
+        self.send_notes(index);
         true
     }
 
-    /// Commits an ATM's proposals, and applies the log on that ATM only.
+    /// Commits an ATM's proposals, delivers its notes, and applies the log on that ATM only.
     fn serve(&mut self, atm: usize) -> bool {
         let mut is_busy = false;
-        while self.propose(atm) || self.apply(atm) {
+        while self.propose(atm) || self.apply(atm) || self.exchange(atm) {
             is_busy = true;
         }
         is_busy
@@ -307,6 +379,7 @@ impl Cluster {
             atm.rig.now = self.now;
             atm.tick();
         }
+        (0..self.atms.len()).for_each(|atm| self.send_notes(atm));
     }
 
     /// Advances the clocks in ten steps. The ATMs catch up at each step.
@@ -320,6 +393,7 @@ impl Cluster {
     fn receive(&mut self, atm: usize, packet: &Packet) -> Verdict {
         let verdict = self.atms[atm].rig.packet(packet);
         self.atms[atm].collect();
+        self.send_notes(atm);
         verdict
     }
 
@@ -337,7 +411,7 @@ impl Cluster {
         self.sent(atm)[0]
     }
 
-    /// Passes a packet to an ATM, which must hold it for one commit. Returns its server.
+    /// Passes a packet to an ATM, which must hold it until a majority knows. Returns its server.
     #[track_caller]
     fn after_commit(&mut self, atm: usize, packet: &Packet) -> usize {
         self.sent(atm);
@@ -449,7 +523,12 @@ impl Atm {
         let opened = opened.map(|(key, binding)| ConnectionChange::Open(key, binding));
         let shared = take(&mut out.shared).into_iter();
         let shared = shared.map(|(key, change, _)| ConnectionChange::Ecmp(key, change));
-        let changes: Vec<_> = closed.chain(opened).chain(shared).collect();
+        let settled = take(&mut out.settled).into_iter();
+        let settled = settled.map(|(service, seen)| ConnectionChange::Settle(service, seen));
+        let updated = take(&mut out.updated).into_iter();
+        let updated = updated.map(|(key, update)| ConnectionChange::Update(key, update));
+        let changes = closed.chain(opened).chain(shared).chain(updated);
+        let changes = Vec::from_iter(changes.chain(take(&mut out.clients)).chain(settled));
         if !changes.is_empty() {
             self.batch += 1;
             let batch = self.batch;
