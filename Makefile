@@ -281,6 +281,7 @@ fuzz: ## ten minutes for each input format; FUZZ='--seconds 60 bgp' runs less
 DEBUG_BENCH = $(MAKE) build && cargo build --workspace --bin bench --test translate && $(TARGET)/debug/bench
 bench-performance = $(INSTALL) lab clang routing vrrp haproxy ipvsadm guest && \
   cargo build --profile dist --workspace --bin atmd --bin atmctl --bin bench && \
+  cargo build --profile dist -p faulty-disk && \
   $(TARGET)/dist/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
 bench-engine = $(DECIDE) $(if $(JSON),--json $(abspath $(JSON)))
 bench-failover = $(INSTALL) lab vrrp && $(DEBUG_BENCH) failover --write docs $(BENCH)

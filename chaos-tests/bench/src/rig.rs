@@ -9,7 +9,10 @@ use std::time::Duration;
 use chaos_tests::cluster::{
     Cluster, OPEN_MAX, SETTLE_MAX, eventually, wait_until, with_heartbeats,
 };
-use chaos_tests::lab::{CLIENT_ROUTER_NAME, Lab, PortKind, RoutingDaemon, bridge_port};
+use chaos_tests::injectors::Injectors;
+use chaos_tests::lab::{
+    ATMD, CLIENT_ROUTER_NAME, Lab, PortKind, RoutingDaemon, bridge_port, program,
+};
 use trust::Authority;
 
 use crate::Result;
@@ -203,7 +206,7 @@ tc filter add dev eth0 ingress bpf direct-action object-file decapsulate.bpf.o s
 /// The `atmd.toml` line that forces every packet through user space.
 pub(crate) const NO_OFFLOAD: &str = "offload = \"off\"\n";
 
-/// The option that makes a service record every connection before its first packet.
+/// The option that gives every connection of a service a note.
 pub(crate) const WRR: &str = "scheduler=wrr";
 
 #[derive(Clone, Copy)]
@@ -223,6 +226,8 @@ pub(crate) struct Setup<'a> {
     pub(crate) conf: &'a str,
     pub(crate) port: PortKind,
     pub(crate) tls: bool,
+    /// Starts the daemons so that their disks can be slowed down.
+    pub(crate) faulty_disk: bool,
     /// Builds every [`Route`] and turns the observer off. If false, uses the standard test lab.
     pub(crate) routes: bool,
 }
@@ -239,6 +244,7 @@ impl Setup<'_> {
         conf: "",
         port: PortKind::Ring,
         tls: true,
+        faulty_disk: false,
         routes: true,
     };
 
@@ -290,7 +296,11 @@ impl Rig {
             let heartbeat = Duration::from_millis(setup.heartbeat_ms);
             lab = lab.conf(with_heartbeats(3, 3, heartbeat, setup.lost)?);
         }
-        let cluster = Cluster::start_prepared(lab, |lab| {
+        let injectors = Injectors {
+            faulty_disk: setup.faulty_disk,
+            ..Injectors::default()
+        };
+        let cluster = Cluster::start_running(lab, &program(ATMD)?, &[], &injectors, |lab| {
             if setup.routes {
                 build_routes(lab, setup.toml.contains("xdp"));
             }

@@ -86,8 +86,7 @@ fn rate(rig: &Rig, route: Route) -> Rate {
 /// connection then includes the cost of evicting an old one, as in a long run.
 pub(crate) fn fill_table(rig: &Rig) {
     let count = if IS_DEBUG { 1000 } else { 33_000 };
-    // More clients fill the table faster when each connection has to wait for the log.
-    run_during(rig, DIRECT, 8 * CLIENTS, Duration::ZERO, |visits| {
+    run_during(rig, DIRECT, CLIENTS, Duration::ZERO, |visits| {
         let is_full = || visits.count() > count;
         eventually("a table of closed connections", 4 * OPEN_MAX, is_full).unwrap();
     });

@@ -22,7 +22,6 @@ pub(super) const ATMS_CPU: &str = "At 1,000 a second: CPU time of three atmd for
 pub(super) const MACHINE_CPU: &str =
     "At 1,000 a second: CPU time of the machine for a connection, µs";
 pub(super) const RECORDS: &str = "At 1,000 a second: sync records for 100 connections";
-pub(super) const RECORDED_RATE: &str = "New connections a second, % of HAProxy's";
 pub(super) const SYN_CPU: &str = "CPU time of the machine for a SYN, µs";
 pub(super) const HOST_RATE: &str = "New connections a second through HAProxy";
 
@@ -44,14 +43,14 @@ pub(super) fn measure(samples: &mut Samples) {
         fill_table(&rig);
         rig
     };
-    let (rig, recording, slow) = (start("", ""), start("", WRR), start(NO_OFFLOAD, ""));
+    let (rig, noting, slow) = (start("", ""), start("", WRR), start(NO_OFFLOAD, ""));
     let routes = [
         (&rig, HAPROXY),
         (&rig, DIRECT),
         (&rig, TUNNEL),
         (&rig, NAT),
         (&slow, DIRECT.named("direct, offload off")),
-        (&recording, BY_WRR),
+        (&noting, BY_WRR),
         (&rig, NFTABLES),
         (&rig, BRIDGE),
     ];
@@ -63,8 +62,8 @@ pub(super) fn measure(samples: &mut Samples) {
     for route in [BRIDGE, DIRECT, TUNNEL, NAT] {
         measure_cost(&rig, route, samples);
     }
-    measure_cost(&recording, BY_WRR, samples);
-    for rig in [rig, recording, slow] {
+    measure_cost(&noting, BY_WRR, samples);
+    for rig in [rig, noting, slow] {
         rig.assert_no_failover();
     }
 }
@@ -130,47 +129,6 @@ pub(super) fn measure_firewall(samples: &mut Samples) {
     ];
     add_rates(samples, RATE, routes);
     for rig in [open, walled] {
-        rig.assert_no_failover();
-    }
-}
-
-/// Measures each way of choosing a server.
-pub(super) fn measure_recorded(samples: &mut Samples) {
-    for (route, options, nat) in [
-        (DIRECT.named("default"), "", ""),
-        (DIRECT.named("wrr"), WRR, ""),
-        (DIRECT.named("wlc"), "scheduler=wlc", ""),
-        (DIRECT.named("sh"), "scheduler=sh", ""),
-        (DIRECT.named("sticky"), "sticky mask=24", ""),
-        (NAT.named("nat source="), "", "source=192.168.7.50"),
-    ] {
-        let rig = Rig::start(Setup {
-            options,
-            nat,
-            ..Setup::DEFAULT
-        });
-        let mut add = |figure: &str, sample| samples.add(figure, route.name, sample);
-        fill_table(&rig);
-        let [haproxy, own] = compare([(&rig, HAPROXY), (&rig, route)], 2);
-        let percent = 100.0 * own.per_second / haproxy.per_second;
-        add(RECORDED_RATE, percent);
-        let cpu = run_during(&rig, route, CLIENTS, Duration::ZERO, |visits| {
-            sleep(WARM_UP);
-            let before = visits.count();
-            let cpu = CpuTimes::during(|| sleep(Duration::from_secs(1)));
-            let count = visits.count() - before;
-            cpu.of_atms(&rig) / count as f64
-        });
-        add("CPU time of three atmd for each of these, µs", cpu);
-        let mut times = run_during(&rig, route, 1, Duration::ZERO, |visits| {
-            sleep(Duration::from_millis(500));
-            visits.since(0)
-        });
-        times.sort_by(f64::total_cmp);
-        add(
-            "A lone client's time to connect, µs",
-            times[times.len() / 2],
-        );
         rig.assert_no_failover();
     }
 }

@@ -13,6 +13,7 @@ mod page;
 mod queries;
 mod scale;
 mod scaling;
+mod schedulers;
 mod services;
 mod size;
 pub(crate) mod sockets;
@@ -80,8 +81,8 @@ enum Part {
     Bulk,
     /// HAProxy on an ATM's host
     Host,
-    /// The schedulers and `nat source=`, some of which record each connection first
-    Recorded,
+    /// The schedulers and `nat source=`, most of which have a majority note each connection
+    Schedulers,
     /// Short connections behind the host's firewall
     Firewall,
     /// UDP queries, as those of DNS
@@ -124,7 +125,7 @@ impl Part {
             Self::IpvsSyns | Self::Ipvs => ipvs::measure(self, rounds, samples),
             Self::Bulk => measure_bulk(samples),
             Self::Host => connections::measure_host(samples),
-            Self::Recorded => connections::measure_recorded(samples),
+            Self::Schedulers => schedulers::measure(samples),
             Self::Firewall => connections::measure_firewall(samples),
             Self::Queries => queries::measure(samples),
             Self::Services => services::measure(samples),

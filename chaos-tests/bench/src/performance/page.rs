@@ -10,11 +10,12 @@ use clap::ValueEnum;
 
 use super::connections::{
     ADDED_CPU, ATMS_CPU, BY_WRR, CONNECT, HOST_RATE, MACHINE_CPU, ON_ACTIVE, ON_BACKUP,
-    ON_OWN_HOST, RATE, RECORDED_RATE, RECORDS, REUSED_RATE, SYN_CPU,
+    ON_OWN_HOST, RATE, RECORDS, REUSED_RATE, SYN_CPU,
 };
 use super::idle::{PAIR_CPU, PAIR_MEMORY};
 use super::ipvs::SYN_RATE;
 use super::queries::QUERY_RATE;
+use super::schedulers::LONE_VISIT;
 use super::services::SERVICES_RATE;
 use super::size::{LIST_MEMORY, MEMORY, MOVE_TIME, SCRAPE_TIME};
 use super::{IS_DEBUG, Part, UPLOAD};
@@ -30,7 +31,7 @@ const SHOWN: [&str; 12] = [
     ADDED_CPU,
     SERVICES_RATE,
     REUSED_RATE,
-    RECORDED_RATE,
+    LONE_VISIT,
     PAIR_CPU,
     PAIR_MEMORY,
     MEMORY,
@@ -124,8 +125,8 @@ impl Page {
         let sentences = [
             format!(
                 "ATM opens {:.2} times as many connections a second as HAProxy by `direct`, {:.2} \
-                 times by `tunnel` and {:.2} times by `nat`, and {:.2} times if `scheduler=wrr` \
-                 makes it record each one first.",
+                 times by `tunnel` and {:.2} times by `nat`, and {:.2} times by `direct` with \
+                 `scheduler=wrr`.",
                 rate(DIRECT.name),
                 rate(TUNNEL.name),
                 rate(NAT.name),
