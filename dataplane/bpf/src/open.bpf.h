@@ -64,10 +64,12 @@ CALLED bool find_slot(struct work *work, __u64 slot)
 	work->page_key.table = work->rule.target;
 	work->page_key.page = slot / PAGE_SLOTS;
 	const __u16 *servers = map_lookup_elem(&atm_slots, &work->page_key);
+	if (!servers)
+		return false;
 	__u64 at = slot % PAGE_SLOTS;
-	// The verifier knows no bound of a remainder.
+	// The verifier knows no bound of a remainder, and that of Linux 6.1 none from a merged test.
 	asm volatile("" : "+r"(at));
-	if (!servers || at >= PAGE_SLOTS)
+	if (at >= PAGE_SLOTS)
 		return false;
 	work->rule.target = servers[at];
 	return true;
