@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::Agent;
+use dataplane::EngineSnapshot;
 use dataplane_core::{MacAddr, Outlier, ServiceCount, Verdict};
 use model::health::judge::DownReason;
 use model::health::{AGENT_GONE_REASON, CheckTarget, HOST};
@@ -29,7 +30,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const FACTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The topics whose facts may differ between forwarding ATMs.
-const LOCAL_TOPICS: [&str; 4] = ["route", "neighbour", "handshakes", "packets"];
+const LOCAL_TOPICS: [&str; 5] = ["route", "neighbour", "handshakes", "limit", "packets"];
 
 /// Lists every fact that decides whether a server gets new connections.
 pub(super) async fn explain_server(
@@ -119,6 +120,7 @@ pub(super) async fn explain_server(
             )],
         };
         facts.extend(handshake_facts(&state, (*id, service), &now.outliers));
+        facts.extend(limit_facts(&state, (*id, service), &now));
         if let Some(other) = state.availability().held_back_by(*id, service) {
             let text = format!("it gets no new clients of {other}, which shares them");
             facts.push(fact(service, "sticky group", Effect::Blocks, text));
@@ -129,8 +131,10 @@ pub(super) async fn explain_server(
             state.catalog().offered_as(at) == service
                 && share.any(|(server, weight)| server == id && *weight > 0)
         });
+        let mut limits = facts.iter().filter(|it| it.topic == "limit").peekable();
+        let is_full = limits.peek().is_some() && limits.all(|it| it.effect() == Effect::Limits);
         let all = whole.iter().chain(&facts);
-        let conclusion = conclusion(&name, service, is_chosen, all);
+        let conclusion = conclusion(&name, service, is_chosen && !is_full, all);
         response.conclusions.push(conclusion);
         response.facts.extend(facts);
     }
@@ -330,6 +334,27 @@ fn service_facts(
     facts.extend(role_fact(offer));
     facts.push(fact(name, "packets", Effect::None, frames));
     facts
+}
+
+/// Compares the server's connections at each VIP with its `max-connections=`.
+fn limit_facts(
+    state: &State,
+    (server, service): (ServerId, &str),
+    now: &EngineSnapshot,
+) -> Vec<v1::ServerFact> {
+    let facts = state.services().iter().filter_map(|(id, entry)| {
+        let group = state.catalog().server_group(*id)?;
+        let mut limits = group.limits.iter().filter(|_| group.name == service);
+        let (_, limit) = limits.find(|it| it.0 == server)?;
+        let live = now.loads.get(&(*id, server)).map_or(0, |it| it.live);
+        let effect = match live < *limit {
+            true => Effect::None,
+            false => Effect::Limits,
+        };
+        let text = format!("{live} of {limit} connections at {}", entry.vip);
+        Some(fact(service, "limit", effect, text))
+    });
+    facts.collect()
 }
 
 /// Describes the VIPs at which the passive checks have found the server failing.

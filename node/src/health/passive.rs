@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the notices and the `evidence` up to date until the engine stops.
 pub(crate) async fn run(node: Arc<Node>, evidence: Evidence) {
-    let (mut conflicts, mut losses) = (Vec::new(), [0; 5]);
+    let (mut conflicts, mut losses) = (Vec::new(), [0; 6]);
     while let Ok(snapshot) = take_snapshot(&node).await {
         for (last, (kind, count)) in losses.iter_mut().zip(count_losses(&snapshot.verdicts)) {
             // A witness stores every connection, but has no routes and no clients.
@@ -56,13 +56,14 @@ async fn take_snapshot(node: &Node) -> Result<EngineSnapshot, Gone> {
     }
 }
 
-fn count_losses(counters: &Counters) -> [(Kind, u64); 5] {
+fn count_losses(counters: &Counters) -> [(Kind, u64); 6] {
     let dropped = |reason| counters.verdict(Verdict::Drop(reason));
     let unroutable = counters.event(Event::ClientUnroutable) + dropped(DropReason::NoRoute);
     [
         (Kind::ClientsUnroutable, unroutable),
         (Kind::TableFull, dropped(DropReason::TableFull)),
         (Kind::NoNatPort, dropped(DropReason::NatPortsExhausted)),
+        (Kind::ServersFull, dropped(DropReason::ServersFull)),
         (Kind::Evicted, counters.event(Event::ConnectionEvicted)),
         (Kind::RecordsBehind, dropped(DropReason::PendingFull)),
     ]

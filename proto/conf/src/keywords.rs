@@ -381,6 +381,12 @@ pub(super) const CHECK_OPTIONS: &[&str] = &[
 pub(super) const BACKUP: &str = "backup";
 /// The option of an `AddServer` line.
 pub(super) const MAX_CONNECTIONS: &str = "max-connections=";
+
+/// Returns the remedy if a word names a server's limit, as ATM, HAProxy or keepalived do.
+pub(super) fn limit_remedy(word: &str) -> Option<String> {
+    let is_limit = ["max-connections", "maxconn", "uthreshold"].contains(&word);
+    is_limit.then(|| "write `max-connections=<n>` at the end of the `AddServer` line".to_owned())
+}
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];
 pub(super) const SERVER_OPTIONS: &[&str] = &["port=", "source=", "noping"];
 pub(super) const ATM_OPTIONS: &[&str] = &["witness", "name="];

@@ -8,6 +8,7 @@ use super::backups;
 use super::code::Code;
 use super::diagnostic::Finding;
 use super::findings::suggest;
+use super::keywords::limit_remedy;
 use super::nat::Nat;
 use super::per_packet;
 use super::places::ConfigPath;
@@ -101,9 +102,12 @@ fn server_pools(config: &Config, names: &DeclaredNames<'_>, report: &mut Finding
                 offered.insert(offer.service.as_str());
                 if !names.services.contains(offer.service.as_str()) {
                     let message = format!("no service is named `{}`", offer.service);
+                    let help = limit_remedy(&offer.service).unwrap_or_else(|| {
+                        "declare it with a `Service` line in the `Services` block".to_owned()
+                    });
                     report(
                         Finding::error(Code::UnknownService, ConfigPath::Offer(p, s, o), message)
-                            .help("declare it with a `Service` line in the `Services` block")
+                            .help(help)
                             .did_you_mean(
                                 names.suggest(&offer.service, names.services.iter().copied()),
                             ),

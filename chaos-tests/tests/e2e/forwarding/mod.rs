@@ -19,6 +19,7 @@ pub(crate) mod replies;
 mod routed_nat_servers;
 mod routers;
 pub(crate) mod scenarios;
+mod server_limits;
 mod stale_neighbours;
 mod two_networks;
 mod witness_on_server;

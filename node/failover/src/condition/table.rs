@@ -275,6 +275,11 @@ kinds! {
         .says("{atm} refuses new connections, because it has no NAT port left: add a `source=` \
                address")
         .help("See [Limits](limits.md#capacity).");
+    ServersFull = rule("servers-full", Warning)
+        .fall(RECENTLY)
+        .says("{atm} refuses new connections, because each server of a service is at its \
+               `max-connections=`: add a server, or raise the limit")
+        .help("`atmctl counters` names the service.");
     Evicted = rule("evictions", Warning)
         .fall(RECENTLY)
         .says("{atm} has evicted open connections that were idle: raise `NumConnections`, or with \

@@ -65,9 +65,11 @@ impl<'a> Reader {
             })
             .copied();
         let message = format!("`{what}` has no option `{}`", word.text);
+        let help = crate::keywords::limit_remedy(key.text)
+            .unwrap_or_else(|| format!("its options are {}", listed(known.iter().copied())));
         self.findings.push(
             Finding::error(Code::UnknownOption, word.span(), message)
-                .help(format!("its options are {}", listed(known.iter().copied())))
+                .help(help)
                 .did_you_mean(suggestion),
         );
     }

@@ -124,3 +124,18 @@ fn each_addition_needs_the_third_level() {
     let old = "udp:7 connect send=a check-port=8 sticky mask=24 fallback=serv1";
     assert_eq!(uses("tcp:143 imapAgent", old), 0);
 }
+
+#[test]
+fn a_limit_in_the_way_of_haproxy_gets_the_right_spelling_and_place() {
+    for (from, to) in [
+        ("serv1 smtp/1", "serv1 smtp/1 maxconn 5"),
+        ("serv1 smtp/1", "serv1 smtp/1 max-connections 5"),
+        ("serv1 smtp/1", "serv1 smtp/1 maxconn=5"),
+        ("imapAgent", "imapAgent max-connections=5"),
+    ] {
+        let checked = check("case", &BASE.replacen(from, to, 1));
+        let help = checked.diagnostics[0].help.as_deref();
+        let remedy = "write `max-connections=<n>` at the end of the `AddServer` line";
+        assert_eq!(help, Some(remedy), "{to}");
+    }
+}
