@@ -199,7 +199,7 @@ GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::resta
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well \
   the_fast_path_carries_most_packets connections_are_judged flushes_on_tunnel_servers \
   server_role::flushed:: server_role::restarts:: the_tunnel_reaches_only \
-  the_daemon_lets_the_kernel_open a_client_uses_one_port
+  the_daemon_lets_the_kernel_open a_client_uses_one_port no_packet_of_a_short
 test_program = cargo test $(CRATES) --tests --no-run --message-format json | \
   jq -ers '.[] | select(.target.name == "$(1)" and .profile.test).executable'
 test-guest: build ## the tests that depend on the kernel, under Debian's own in qemu
