@@ -15,7 +15,7 @@ use crate::tracker::context::Context;
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     cycles: BTreeMap<VirtualServiceId, Cycle>,
-    /// What each of the kernel's loads counts, and that server's weight.
+    /// The service, server and weight of each of the kernel's loads.
     loads: Vec<(VirtualServiceId, ServerId, u16)>,
 }
 

@@ -91,7 +91,7 @@ impl Note {
     }
 }
 
-/// What an owner writes into the members' notebooks.
+/// An item that an owner writes into the members' notebooks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
     /// Notes with one stamp. A key's later note replaces its earlier ones.

@@ -17,7 +17,7 @@ type Message = (u64, Vec<Item>, u64);
 pub(super) struct Member {
     pub(super) notebook: Notebook,
     pub(super) is_down: bool,
-    /// What each broken stream to this process may still deliver.
+    /// The messages that each broken stream to this process may still deliver.
     pub(super) late: Vec<VecDeque<Message>>,
 }
 
@@ -34,7 +34,7 @@ struct Link {
     acknowledgements: VecDeque<u64>,
 }
 
-/// What a node does with its engine's notes.
+/// Stands in for the node, which sends its engine's notes to the members.
 #[derive(Default)]
 pub(super) struct Sender {
     pub(super) membership: Membership,
