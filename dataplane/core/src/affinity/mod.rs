@@ -222,7 +222,13 @@ impl Affinity {
     ) {
         let mut from = 0;
         while let Some((id, next)) = cx.flows.connections.held.owner_from(from) {
-            if is_over(cx.flows.connections[id].flow.service()) {
+            let flow = cx.flows.connections[id].flow;
+            if is_over(flow.service()) {
+                // After a switchover, the next owner would take such a SYN for a new connection.
+                let reason = match self.ecmp.waits.may_be_hashed(flow) {
+                    true => DropReason::HoldExpired,
+                    false => reason,
+                };
                 self.give_up(cx, id, reason);
             }
             from = next;

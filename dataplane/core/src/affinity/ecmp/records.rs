@@ -49,6 +49,8 @@ pub(crate) struct Wait {
     /// The ticket of the request that is in flight.
     ticket: Option<u16>,
     requests: u8,
+    /// Set if a held first packet has waited for another ATM to confirm the hash table.
+    has_awaited_others: bool,
 }
 
 impl Wait {
@@ -62,6 +64,7 @@ impl Wait {
             recorded: None,
             ticket: None,
             requests: 0,
+            has_awaited_others: false,
         }
     }
 }
@@ -83,6 +86,12 @@ impl Waits {
     /// Removes a connection, and returns whether it was waiting.
     pub(crate) fn remove(&mut self, flow: Flow) -> bool {
         self.by_flow.remove(&flow).is_some()
+    }
+
+    /// Returns whether a lagging ATM may have sent a copy of a held packet to its hashed server.
+    pub(crate) fn may_be_hashed(&self, flow: Flow) -> bool {
+        let wait = self.by_flow.get(&flow);
+        wait.is_some_and(|it| it.has_awaited_others)
     }
 
     /// Records another packet of a pending connection.
@@ -134,7 +143,11 @@ impl Ecmp {
             cx.flows.connections.owners().hashing_version,
         );
         let ticket = waits.last_ticket.wrapping_add(1);
-        if let (Some(wait), Some(proposal)) = (waits.by_flow.get_mut(&flow), proposal)
+        let Some(wait) = waits.by_flow.get_mut(&flow) else {
+            return;
+        };
+        wait.has_awaited_others |= proposal.is_none();
+        if let Some(proposal) = proposal
             && permit.share(flow.key(), EcmpChange::Acquire { proposal, ticket }, seen)
         {
             (wait.ticket, wait.requests) = (Some(ticket), wait.requests + 1);

@@ -133,6 +133,28 @@ fn a_retransmitted_syn_follows_the_first_through_another_atm() {
 }
 
 #[test]
+fn a_held_syn_moves_no_connection_when_its_atm_becomes_the_only_owner() {
+    for (delay, holds_ack) in [(SECOND, false), (SECOND, true), (SECOND / 10, false)] {
+        let port = moving_ports()[0];
+        let mut cluster = Cluster::new("auto");
+        let other = one_other_atm(Ipv4Addr::new(10, 1, 0, 2), false);
+        cluster.atms[0].rig.set_other_atms(other);
+        cluster.set_weights([0, 1, 1]);
+        cluster.serve(0);
+        assert_eq!(cluster.receive(0, &segment(port, SYN)), Verdict::Held);
+        cluster.pass(delay);
+        // The second ATM lags behind the log, and hashes a copy.
+        assert_eq!(cluster.at_once(1, &segment(port, SYN)), 0);
+        if holds_ack {
+            assert_eq!(cluster.receive(0, &segment(port, ACK)), Verdict::Held);
+        }
+        cluster.give(VIP, 0, false);
+        cluster.wait(SECOND / 10);
+        assert_eq!(cluster.server_for(0, &segment(port, ACK)), 0, "{delay:?}");
+    }
+}
+
+#[test]
 fn unsynced_connections_delay_an_added_server_for_seconds() {
     let mut cluster = Cluster::new("auto");
     cluster.restart(2);
