@@ -183,7 +183,7 @@ impl World<'_> {
         let Some(view) = self.cluster.view(active.atm) else {
             return;
         };
-        let notes = notes(&self.cluster);
+        let notes = notes(&self.cluster, active.atm);
         let lost = view.state_in_use(|state| {
             let is_hashed =
                 |it: &Acknowledged| key(state, *it).is_none_or(|it| !notes.contains_key(&it));
@@ -236,7 +236,7 @@ impl World<'_> {
             return;
         };
         let (tables, connections) = (&mut self.tables, &self.connections);
-        let notes = notes(&self.cluster);
+        let notes = notes(&self.cluster, active);
         let lost = view.state_in_use(|state| {
             if begins {
                 tables.unsynced += unrecorded(state, connections.acknowledged());
@@ -272,10 +272,13 @@ impl World<'_> {
     }
 }
 
-/// Returns the server in each connection's newest note, of all ATMs that run.
-fn notes(cluster: &Cluster) -> Notes {
+/// Returns the server in each connection's newest note, of all ATMs that run. An ATM that serves
+/// alone has only its own notes, and the other one's marks may be of a different fork.
+fn notes(cluster: &Cluster, active: usize) -> Notes {
     let mut collection = Collection::new([].into(), Voters::default());
-    for view in (0..cluster.atms.len()).filter_map(|atm| cluster.view(atm)) {
+    let is_alone = cluster.atms[active].is_alone() && cluster.has_no_backup(active);
+    let asked = (0..cluster.atms.len()).filter(|atm| *atm == active || !is_alone);
+    for view in asked.filter_map(|atm| cluster.view(atm)) {
         collection.add(NodeId(0), view.notes());
     }
     let notes = collection.finish().0.into_iter();
