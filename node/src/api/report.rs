@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use model::state::State;
 use proto::admin::v1;
 use tonic::Status;
 
@@ -53,7 +54,7 @@ pub(super) async fn reports_of_others(node: &Node, fan_out: &FanOut) -> Vec<v1::
 pub(super) async fn digest(node: &Node) -> Result<v1::GetDigestResponse, Status> {
     let machine = &node.state_machine;
     let (state, applied_index) = machine.read_at(|state, index| (state.clone(), index));
-    let digest = tokio::task::spawn_blocking(move || state.digest())
+    let digest = tokio::task::spawn_blocking(move || digest_at(&state, applied_index))
         .await
         .map_err(|_ended| errors::try_again("this ATM is shutting down"))?;
     Ok(v1::GetDigestResponse {
@@ -61,4 +62,28 @@ pub(super) async fn digest(node: &Node) -> Result<v1::GetDigestResponse, Status>
         applied_index,
         sha256: digest.to_vec().into(),
     })
+}
+
+/// Index 0 stands both for no entry and for the first one, which only names the founders. An ATM
+/// passes through both when it replays its log, so they must have the same digest.
+fn digest_at(state: &State, applied_index: u64) -> [u8; 32] {
+    match applied_index {
+        0 => State::default().digest(),
+        1.. => state.digest(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::ids::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn index_0_has_one_digest() {
+        let (empty, mut founded) = (State::default(), State::default());
+        founded.set_members(&[NodeId(1)].into());
+        assert_eq!(digest_at(&founded, 0), digest_at(&empty, 0));
+        assert_ne!(digest_at(&founded, 1), digest_at(&empty, 1));
+    }
 }
