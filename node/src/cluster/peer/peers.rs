@@ -88,6 +88,39 @@ impl Peers {
         })
     }
 
+    /// Makes a call on the open connection to a peer, and after each `pause` also on a new one.
+    /// After a partition, the open one waits for its next retransmission. The first connection that
+    /// answers is kept.
+    pub(crate) async fn call_on_any<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        name: &str,
+        pause: Duration,
+        call: impl Fn(PeerClient) -> F,
+    ) -> Result<T, Status> {
+        let open = self.named(name);
+        let open = open.ok_or_else(|| Status::unavailable("no such ATM"))?;
+        let address = open.address.clone();
+        let on_new = async {
+            loop {
+                tokio::time::sleep(pause).await;
+                if let Ok(new) = self.client(name, &address)
+                    && let Ok(answer) = call(new.clone()).await
+                {
+                    let is_same = |it: &PeerClient| it.name == name && it.address == address;
+                    let mut list = self.list.lock();
+                    let peers = list.iter().map(|it| if is_same(it) { &new } else { it });
+                    *list = peers.cloned().collect();
+                    return Ok(answer);
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = call(open) => answer,
+            answer = on_new => answer,
+        }
+    }
+
     /// Returns those of the future members `atms` that do not reply. The list stays as it is.
     pub(crate) async fn find_silent(
         &self,

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{POLL_INTERVAL, voters_of};
 use crate::cluster::Node;
 use crate::cluster::peer::notes::from_message;
+use crate::cluster::peer::peers::PeerClient;
 use crate::cluster::raft::membership;
 
 type Collected = (Vec<Note>, Stamp);
@@ -84,7 +85,7 @@ async fn ask(
         services: services.iter().map(|it| it.0.into()).collect(),
     };
     loop {
-        if let Some(answer) = read(node, member, request.clone()).await {
+        if let Some(answer) = read(node, member, &request).await {
             return (member, answer);
         }
         sleep(POLL_INTERVAL).await;
@@ -94,10 +95,12 @@ async fn ask(
 async fn read(
     node: &Node,
     member: NodeId,
-    request: v1::ReadNotesRequest,
+    request: &v1::ReadNotesRequest,
 ) -> Option<Vec<(Item, u64)>> {
-    let (peer, limit) = (node.peers.named(&node.name_of(member))?, node.timing.lease);
-    let (mut responses, mut answer) = (peer.read_notes(request, limit).await.ok()?, Vec::new());
+    let (limit, pause) = (node.timing.lease, node.timing.heartbeat / 2);
+    let open = |peer: PeerClient| async move { peer.read_notes(request.clone(), limit).await };
+    let (name, mut answer) = (node.name_of(member), Vec::new());
+    let mut responses = node.peers.call_on_any(&name, pause, open).await.ok()?;
     while let Some(response) = timeout(limit, responses.message()).await.ok()?.ok()? {
         let item = response.item?;
         answer.push((from_message(&item).ok()?, item.voters));

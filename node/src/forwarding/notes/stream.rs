@@ -11,6 +11,7 @@ use tonic::{Status, Streaming};
 use tracing::debug;
 
 use crate::cluster::Node;
+use crate::cluster::peer::peers::PeerClient;
 
 /// The batches that may wait for a member. One that lags further is refilled by a checkpoint.
 const QUEUE_MAX: usize = 4096;
@@ -60,18 +61,21 @@ async fn write(
     events: &mpsc::Sender<(NodeId, Event)>,
     has_connected: &mut bool,
 ) -> Result<std::convert::Infallible, Status> {
-    let peer = node.peers.named(&node.name_of(member)).ok_or_else(ended)?;
-    let (requests, mut unsent) = mpsc::channel(1);
-    let first = v1::WriteNotesRequest {
-        group: node.group.clone(),
-        from: node.id.0,
-        target: member.0,
-        items: Vec::new(),
-    };
-    requests.try_send(first).map_err(|_| ended())?;
-    let unsent = futures_util::stream::poll_fn(move |cx| unsent.poll_recv(cx));
     let limit = node.timing.lease;
-    let mut responses = peer.write_notes(unsent, limit).await?;
+    let open = |peer: PeerClient| async move {
+        let (requests, mut unsent) = mpsc::channel(1);
+        let first = v1::WriteNotesRequest {
+            group: node.group.clone(),
+            from: node.id.0,
+            target: member.0,
+            items: Vec::new(),
+        };
+        requests.try_send(first).map_err(|_| ended())?;
+        let unsent = futures_util::stream::poll_fn(move |cx| unsent.poll_recv(cx));
+        Ok((requests, peer.write_notes(unsent, limit).await?))
+    };
+    let (name, pause) = (node.name_of(member), node.timing.heartbeat / 2);
+    let (requests, mut responses) = node.peers.call_on_any(&name, pause, open).await?;
     let (queue, mut queued) = mpsc::channel(QUEUE_MAX);
     let key = next_response(&mut responses, limit)
         .await?
