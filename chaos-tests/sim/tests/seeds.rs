@@ -25,6 +25,33 @@ fn a_pair_on_isolated_ports_has_one_owner() {
     check(shape, 1, 6000, &[("alone_ms", 1000)]);
 }
 
+/// Each ATM drops a fork, and one takes over with a lower epoch than the other had.
+#[test]
+fn a_pair_keeps_its_notes_while_the_atms_serve_alone_in_turn() {
+    let (hidden, silent) = ("partition-and-silence", "silent+silent+partition");
+    for (faults, seed) in [
+        (hidden, 2),
+        (hidden, 5),
+        (hidden, 17),
+        (hidden, 20),
+        (silent, 2),
+        (silent, 4),
+        ("split", 1),
+    ] {
+        let shape = format!("pair,programs=no,scheduler=wrr,pings=no,churn=no,faults={faults}");
+        let all = summaries(&format!("run --shape={shape} --seed {seed}"));
+        assert!(all[0]["ownerships"].as_u64() >= Some(3), "{all:?}");
+    }
+}
+
+/// The connection for the notes is still stuck when the quorum returns, with a new epoch.
+#[test]
+fn a_pair_forwards_without_a_gap_after_a_short_partition() {
+    let shape =
+        "pair,programs=no,scheduler=wrr,pings=no,churn=no,pace=serial,faults=isolated-ports";
+    check(shape, 1, 20_000, &[("ownerships", 3)]);
+}
+
 #[test]
 fn isolated_ports_are_not_taken_for_dead_links() {
     expect_no_silent_link("--shape pair --ms 9000 --schedule tests/isolated_ports.json");

@@ -276,7 +276,7 @@ impl World<'_> {
 /// alone has only its own notes, and the other one's marks may be of a different fork.
 fn notes(cluster: &Cluster, active: usize) -> Notes {
     let mut collection = Collection::new([].into(), Voters::default());
-    let is_alone = cluster.atms[active].is_alone() && cluster.has_no_backup(active);
+    let is_alone = cluster.atms[active].is_alone() && cluster.shape.has_tie_breaker;
     let asked = (0..cluster.atms.len()).filter(|atm| *atm == active || !is_alone);
     for view in asked.filter_map(|atm| cluster.view(atm)) {
         collection.add(NodeId(0), view.notes());

@@ -33,6 +33,9 @@ pub(crate) struct Noted {
     former: BTreeMap<Flow, Binding>,
     /// Set while a record reaches no other ATM, and so must not replace a note that they have.
     is_fork: bool,
+    /// Stays set until a checkpoint begins under a lease. Before that, the fork may have been
+    /// dropped rather than merged.
+    was_fork: bool,
     /// Those that were opened without a majority.
     private: IdSet,
 }
@@ -65,9 +68,18 @@ impl Noted {
         self.is_fork
     }
 
-    pub(super) const fn set_fork(&mut self, is_fork: bool) {
-        self.has_changed |= self.is_fork && !is_fork;
+    pub(super) fn set_fork(&mut self, is_fork: bool) {
+        if self.is_fork && !is_fork {
+            // The next checkpoint gives the other ATMs the private notes as well.
+            (self.has_changed, self.private) = (true, IdSet::default());
+        }
         self.is_fork = is_fork;
+        self.was_fork |= is_fork;
+    }
+
+    /// Notes that this ATM has a lease, so that its records are those of its table.
+    pub(crate) const fn trust_records(&mut self) {
+        self.was_fork = self.is_fork;
     }
 
     pub(crate) fn begin_checkpoint(&mut self) {
@@ -120,7 +132,7 @@ impl Connections {
     /// Returns whether the voters must keep the note that they may have of an entry.
     fn keeps_note(&self, id: u32) -> bool {
         let (entry, noted) = (&self[id], &self.noted);
-        entry.needs_note() || (noted.is_fork && !noted.private.contains(id) && !entry.is_leaving())
+        entry.needs_note() || (noted.was_fork && !noted.private.contains(id) && !entry.is_leaving())
     }
 
     /// Returns an entry's note for the running checkpoint, if it needs one. `is_final` is set if no

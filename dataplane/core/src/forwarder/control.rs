@@ -130,7 +130,12 @@ impl Forwarder {
     /// seen is treated as `None`.
     pub fn set_lease(&mut self, lease: Option<Lease>, now: Instant, out: &mut impl Sink) {
         let had_none = self.pipeline.gate.lease().is_none();
-        match self.pipeline.gate.set(lease) {
+        let was_valid = self.pipeline.gate.check_lease(now).is_ok();
+        let change = self.pipeline.gate.set(lease);
+        if !was_valid && change != LeaseChange::None {
+            self.pipeline.affinity.exclusive.checkpoints.skip_last();
+        }
+        match change {
             LeaseChange::None if had_none && self.pipeline.gate.lease().is_some() => {
                 self.collect_again(now)
             }
@@ -147,7 +152,10 @@ impl Forwarder {
             LeaseChange::NewEpoch => {
                 self.offloader.restart(&mut self.pipeline.context());
                 self.pipeline.drop_held(DropReason::LeaseExpired, now, out);
-                self.collect_again(now);
+                let (affinity, cx) = &mut self.pipeline.split();
+                if !(was_valid && affinity.exclusive.continue_ownership(cx)) {
+                    self.collect_again(now);
+                }
                 let (affinity, cx) = &mut self.pipeline.split();
                 cx.flows.connections.begin_ownership(now);
                 affinity.moved_away = Accounts::default();

@@ -116,6 +116,10 @@ impl Forwarder {
         affinity.exclusive.end_ownership(cx, |_| true, now);
         affinity.exclusive.begin_ownership(cx, |_| true);
         self.update_awaited(now);
+        // An address may have been closed since an earlier lease, whose collection never ended.
+        if self.awaits_notes() {
+            self.pipeline.flows.switchover.open(now);
+        }
     }
 
     /// Closes the addresses whose notes are awaited, and opens the others. Packets for a closed one

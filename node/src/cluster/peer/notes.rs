@@ -28,6 +28,10 @@ impl Node {
 
     /// Writes an owner's items into this member's notebook.
     pub(super) fn write_notes(&self, items: &[v1::NoteItem]) -> Result<(), Status> {
+        // After a split brain, the loser's marks would void the notes of this ATM.
+        if self.serves_alone() {
+            return Err(Status::failed_precondition("this ATM serves alone"));
+        }
         let mut notebook = self.notebook();
         for item in items {
             notebook.write(from_message(item)?, item.voters);

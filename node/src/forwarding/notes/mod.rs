@@ -213,7 +213,7 @@ impl Owner {
                     .notes
                     .fetch_add(notes.len() as u64, Ordering::Relaxed);
             }
-            notebook.write(item, voters);
+            notebook.write_own(item, voters, batch.serial);
         }
         self.streams.acknowledge(me, batch.serial);
     }
@@ -226,6 +226,7 @@ impl Owner {
         let is_alone = own > shared && self.node.lacks_voters();
         let serial = if is_alone { own } else { shared };
         if serial > self.confirmed {
+            self.node.notebook().confirm(shared);
             self.confirmed = serial;
             self.node.engine.confirm_notes(serial, is_alone).await?;
         }

@@ -12,6 +12,8 @@ pub struct Notebook {
     len: usize,
     /// Each service's latest mark, and the version of the voters under which it was written.
     marks: BTreeMap<VirtualServiceId, (Stamp, u64)>,
+    /// This member's own latest mark, its voters and its batch, until a majority has that.
+    unconfirmed: Option<(Item, u64, u64)>,
 }
 
 impl Notebook {
@@ -29,6 +31,37 @@ impl Notebook {
                 }
                 self.drop_void();
             }
+        }
+    }
+
+    /// Adds an item of this member's own batch with the number `serial`.
+    ///
+    /// The two ATMs of a pair may serve alone in turn, and the later one with the lower epoch. So
+    /// until a majority has it, a mark voids nothing that is newer than the last shared epoch.
+    pub fn write_own(&mut self, item: Item, voters: u64, serial: u64) {
+        let Item::Mark(stamp, services) = &item else {
+            return self.write(item, voters);
+        };
+        let shared = |service| self.marks.get(service).map(|it| it.0.epoch);
+        let shared = Vec::from_iter(services.iter().map(shared));
+        self.write(item.clone(), voters);
+        for (service, epoch) in services.iter().zip(shared) {
+            let lower = epoch.map_or_else(Stamp::default, |epoch| Stamp {
+                epoch,
+                generation: u64::MAX,
+                serial: u64::MAX,
+            });
+            if lower < *stamp {
+                self.marks.insert(*service, (lower, voters));
+            }
+        }
+        self.unconfirmed = Some((item, voters, serial));
+    }
+
+    /// Learns that a majority has this member's own batches up to `serial`.
+    pub fn confirm(&mut self, serial: u64) {
+        if let Some((mark, voters, _)) = self.unconfirmed.take_if(|it| it.2 <= serial) {
+            self.write(mark, voters);
         }
     }
 

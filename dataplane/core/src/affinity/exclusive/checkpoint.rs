@@ -28,7 +28,7 @@ const SLICE: usize = 512;
 pub(crate) struct Checkpoints {
     step: Step,
     /// The services for which this ATM knows every note in effect, sorted.
-    scope: Vec<VirtualServiceId>,
+    pub(super) scope: Vec<VirtualServiceId>,
     /// Those that have left the table since the last checkpoint, whose notes nobody else voids.
     removed: Vec<VirtualServiceId>,
     /// Set if a voter or a service needs a checkpoint, whatever has changed.
@@ -124,6 +124,7 @@ impl Checkpoints {
                 self.retry_at = now + RETRY_INTERVAL;
             }
             Step::Idle | Step::Sent(_) => {
+                connections.noted.trust_records();
                 let mut listing = self.begin(notes, connections);
                 let removed = self.removed.drain(..);
                 listing
@@ -142,6 +143,12 @@ impl Checkpoints {
         if matches!(self.step, Step::Sent(sent) if sent <= serial) {
             (self.step, self.confirmed) = (Step::Sweeping(0), self.begun);
         }
+    }
+
+    /// Prevents the next [`Self::finish`]. After a lapse of the lease, its mark could void the
+    /// notes of a successor that serves alone with a lower epoch.
+    pub(crate) fn skip_last(&mut self) {
+        self.scope.clear();
     }
 
     /// Writes a whole checkpoint after the last packet of some services, so that their successor

@@ -57,6 +57,9 @@ impl Exclusive {
         is_over: impl Fn(VirtualServiceId) -> bool,
         now: Instant,
     ) {
+        if cx.gate.lease().is_some() && cx.gate.check_lease(now).is_err() {
+            self.checkpoints.skip_last();
+        }
         let connections = &mut cx.flows.connections;
         self.checkpoints.finish(&mut self.notes, connections, now);
         connections.sticky_mut().forget_unrecorded(&is_over);
@@ -96,6 +99,24 @@ impl Exclusive {
         self.update_scope(cx);
     }
 
+    /// Follows a new epoch that continues a valid lease. Returns false if that needs a takeover.
+    ///
+    /// An ATM that has served alone knows all connections, and goes on without a gap. It collects
+    /// only to learn the newest stamp.
+    pub(crate) fn continue_ownership(&mut self, cx: &Context<'_>) -> bool {
+        let (takeover, scope) = (&mut self.takeover, &self.checkpoints.scope);
+        let goes_on = cx.flows.connections.noted.is_fork()
+            && takeover.services.is_empty()
+            && !scope.is_empty();
+        if goes_on {
+            takeover.ticket += 1;
+            self.notes.batch.wanted = Some((takeover.ticket, scope.clone()));
+            self.notes.follow(cx);
+            self.checkpoints.is_urgent = true;
+        }
+        goes_on
+    }
+
     /// Returns the addresses that this ATM must not serve yet, sorted.
     pub(crate) fn awaited_addresses(&self, cx: &Context<'_>) -> Vec<IpAddr> {
         let (table, mut awaited) = (&cx.routing.table, BTreeSet::new());
@@ -117,12 +138,16 @@ impl Exclusive {
     /// Takes the notes of a collection, and the newest stamp that it has seen.
     pub(crate) fn inherit(&mut self, ticket: u64, notes: Vec<Note>, newest: Stamp) {
         let takeover = &mut self.takeover;
-        if ticket == takeover.ticket && matches!(takeover.step, Step::Collecting) {
+        if ticket != takeover.ticket {
+            return;
+        }
+        if matches!(takeover.step, Step::Collecting) {
             takeover.step = Step::Loading(notes.into_iter());
-            // Only an ATM that has served alone can have got ahead of the log's epochs.
-            if newest >= self.notes.stamp {
-                self.notes.stamp.epoch.0 = newest.epoch.0.saturating_add(1);
-            }
+        }
+        // Only an ATM that has served alone can have got ahead of the log's epochs.
+        if newest >= self.notes.stamp {
+            self.notes.stamp.epoch.0 = newest.epoch.0.saturating_add(1);
+            self.checkpoints.is_urgent = true;
         }
     }
 

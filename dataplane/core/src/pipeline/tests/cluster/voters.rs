@@ -105,17 +105,21 @@ impl Cluster {
                 if let Item::Page(..) = item {
                     self.pages.push(item.clone());
                 }
-                self.members[atm].notebook.write(item, voters);
+                self.members[atm]
+                    .notebook
+                    .write_own(item, voters, batch.serial);
             }
             sender.streams.acknowledge(node(atm), batch.serial);
             it.tick();
         }
         let sender = &mut it.sender;
+        let shared = sender.streams.confirmed(&sender.membership.voters);
         let serial = match is_alone {
             true => sender.streams.position(node(atm)),
-            false => sender.streams.confirmed(&sender.membership.voters),
+            false => shared,
         };
         if serial > sender.confirmed {
+            self.members[atm].notebook.confirm(shared);
             sender.confirmed = serial;
             let rig = &mut it.rig;
             (rig.forwarder).confirm_notes(serial, is_alone, rig.now, &mut rig.out);

@@ -145,8 +145,8 @@ fn an_address_is_shared_only_after_its_owner_has_recorded_the_notes() {
     }
 }
 
-#[test]
-fn a_record_in_a_fork_does_not_replace_a_note() {
+/// Returns a cluster whose owner has a record of port 7 only in a fork, and that port's server.
+fn recorded_in_a_fork() -> (Cluster, usize) {
     let mut cluster = Cluster::unshared("wrr");
     let server = cluster.connect_noted(7);
     let mut fork = model::state::fork::Fork::new(cluster.state.clone());
@@ -161,6 +161,29 @@ fn a_record_in_a_fork_does_not_replace_a_note() {
         cluster.exchange(0);
     }
     assert_eq!(fork.state().connections().len(), 1);
+    (cluster, server)
+}
+
+#[test]
+fn a_record_in_a_fork_does_not_replace_a_note() {
+    let (mut cluster, server) = recorded_in_a_fork();
+    cluster.crash(0, 1);
+    cluster.run();
+    assert_eq!(cluster.at_once(1, &segment(7, ACK)), server);
+}
+
+#[test]
+fn the_last_checkpoint_after_a_dropped_fork_keeps_the_notes() {
+    let (mut cluster, server) = recorded_in_a_fork();
+    let (atm, host) = (&mut cluster.atms[0], crate::HostView::default());
+    let host = crate::HostView {
+        lease: Some(atm.lease),
+        ..host
+    };
+    let table = ForwardingTable::compile(&cluster.state, atm.applied as u64, &host);
+    atm.rig.install(table);
+    atm.rig.revoke_lease();
+    cluster.exchange(0);
     cluster.crash(0, 1);
     cluster.run();
     assert_eq!(cluster.at_once(1, &segment(7, ACK)), server);
