@@ -37,19 +37,25 @@ fn log_entries_cause_no_traffic_between_backups() {
 
 #[test]
 fn a_choice_that_every_atm_can_derive_needs_no_record() {
-    let cluster = start!(Spec::healthy(1, 2).replace(" tunnel", " direct"));
+    expect_few_records(1, &[(Scheduler::Maglev, false), (Scheduler::Sh, false)]);
+}
+
+/// A single ATM records them, because nobody else could keep their notes (ADR-0066).
+#[test]
+fn the_short_connections_of_a_sticky_client_need_no_record() {
+    expect_few_records(3, &[(Scheduler::Wlc, true)]);
+}
+
+fn expect_few_records(atms: usize, choices: &[(Scheduler, bool)]) {
+    let cluster = start!(Spec::healthy(atms, 2).replace(" tunnel", " direct"));
     let mut config = read_configuration("lab", &cluster.text).unwrap();
-    for (scheduler, sticky) in [
-        (Scheduler::Maglev, false),
-        (Scheduler::Sh, false),
-        (Scheduler::Wlc, true),
-    ] {
+    for &(scheduler, sticky) in choices {
         (config.services[0].scheduler, config.services[0].sticky) = (scheduler, sticky);
         cluster.put_in_force(&conf::print(&config));
         retry("100 connections with few records", || {
-            let before = cluster.counter("atm1", "replicator-committed");
+            let before = cluster.counter_total("replicator-committed");
             visit(&cluster, 100);
-            let records = cluster.counter("atm1", "replicator-committed") - before;
+            let records = cluster.counter_total("replicator-committed") - before;
             ensure(records < 10, format!("{records} with {scheduler:?}"))
         });
     }
