@@ -44,6 +44,13 @@ fn a_pair_keeps_its_notes_while_the_atms_serve_alone_in_turn() {
     }
 }
 
+/// A port is reused for another server, and the log still has its former record.
+#[test]
+fn a_note_overrides_its_record_after_a_pair_has_regained_its_quorum() {
+    let all = summaries("run --seed 60");
+    assert!(all[0]["alone_ms"].as_u64() > Some(0), "{all:?}");
+}
+
 /// The connection for the notes is still stuck when the quorum returns, with a new epoch.
 #[test]
 fn a_pair_forwards_without_a_gap_after_a_short_partition() {

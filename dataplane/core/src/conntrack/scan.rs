@@ -57,7 +57,8 @@ impl TableScan {
 
 impl Connections {
     /// Starts a new epoch, in which every connection has the phase of its record. The caller must
-    /// have removed all pending connections.
+    /// have removed all pending connections. Noted ones are left only if this ATM has served without
+    /// a break, and they stay as they are, because their notes override their records.
     pub(crate) fn begin_ownership(&mut self, now: Instant) {
         if std::mem::take(&mut self.scan.forgets) {
             // This ATM became active again before it finished removing its unreplicated
@@ -73,7 +74,8 @@ impl Connections {
             if self.counts.unrecorded.len() + self.counts.leaving == 0 {
                 break;
             }
-            if self[id].is_hashed() || (self[id].is_leaving() && !self[id].record.is_recorded()) {
+            let is_needless = !self[id].record.is_recorded() && !self.noted.contains(id);
+            if self[id].is_hashed() || (self[id].is_leaving() && is_needless) {
                 self.remove(id);
             }
         }
@@ -82,6 +84,9 @@ impl Connections {
         self.timers.start(now);
         self.scan.only = None;
         self.scan.mark_stale(&mut self.entries, now);
+        for id in Vec::from_iter(self.noted.ids()) {
+            self.entries.stale.remove(id);
+        }
     }
 
     /// Restarts the timeouts of entries whose expiry owner has changed. `changed` selects them by
