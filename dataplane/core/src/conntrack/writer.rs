@@ -30,6 +30,9 @@ const WAITING_MAX: u32 = 512;
 /// Long-lived connections wait for the next multiple of the first interval, so that they share a
 /// page on each disk. The second applies after [`WAITING_MAX`] of them in one interval.
 const OPEN_INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_millis(250)];
+/// After this wait, the next full second will do too. Ages are rounded, so a whole first interval
+/// could delay a record beyond the documented 3 s.
+const OPEN_SLACK: Duration = Duration::from_millis(700);
 /// A handshake is reported only if it takes longer than a retransmission (RFC 6298 §2.1).
 const HANDSHAKE_DELAY: Duration = Duration::from_secs(2);
 /// Silence is reported after 1/`IDLE_PART` of the idle timeout, and no earlier than
@@ -278,7 +281,8 @@ impl Connections {
         let old_at = now + (SHORT + TICK).saturating_sub(self.age(id, now));
         let interval = OPEN_INTERVALS[usize::from(now < self.writer.opens.2)];
         let interval = u64::try_from(interval.as_nanos()).unwrap_or(INTERVAL_NS);
-        Instant::from_nanos((old_at.as_nanos() + 1).next_multiple_of(interval))
+        let shared = Instant::from_nanos((old_at.as_nanos() + 1).next_multiple_of(interval));
+        shared.min(round_up(old_at + OPEN_SLACK))
     }
 
     /// Returns the open or close that awaits its commit. ECMP has its own requests, and expiry

@@ -51,6 +51,16 @@ fn short_connections_never_reach_the_log_and_their_notes_end() {
 }
 
 #[test]
+fn a_connection_has_its_record_within_3_s_whenever_it_begins() {
+    let mut cluster = Cluster::unshared("wrr");
+    for port in 1..=100 {
+        cluster.connect_noted(port);
+        cluster.wait(Duration::from_millis(2990));
+        assert!(cluster.users(port).is_some(), "port {port}");
+    }
+}
+
+#[test]
 fn the_record_of_a_connection_that_lasts_replaces_its_notes() {
     let mut cluster = Cluster::unshared("wrr");
     cluster.connect_noted(7);
