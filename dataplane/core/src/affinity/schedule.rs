@@ -99,8 +99,7 @@ pub(super) fn challenge(
 ) -> Option<Decision> {
     let connections = &mut cx.flows.connections;
     if segment.resets() {
-        let is_answer = connections.accept_answer(id, segment.sequence, now)
-            || connections.accept_denial(id, segment.sequence);
+        let is_answer = connections.accept_answer(id, segment.sequence, now);
         return is_answer.then_some(Decision::Challenge(None));
     }
     let (flow, binding) = connections[id].owner();

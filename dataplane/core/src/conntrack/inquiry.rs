@@ -105,7 +105,7 @@ impl Connections {
 
     /// Returns true if an RST with this sequence number answers a question. The connection then
     /// stops counting, and the RST must not count as its close.
-    pub(crate) fn accept_denial(&mut self, id: u32, sequence: u32) -> bool {
+    pub(super) fn accept_denial(&mut self, id: u32, sequence: u32) -> bool {
         let is_answer = sequence == self.question(id);
         if is_answer && self[id].doubt != Doubt::ClosedByServer {
             self.set_doubt(id, Doubt::Denied);

@@ -85,8 +85,7 @@ impl Entries {
         (entry.sequence, entry.trust) = (sequence, Trust::Full);
     }
 
-    /// Returns true if an RST with this sequence number answers the entry's challenge.
-    pub(crate) fn accept_answer(&mut self, id: u32, sequence: u32, now: Instant) -> bool {
+    fn refute(&mut self, id: u32, sequence: u32, now: Instant) -> bool {
         let entry = &mut self.slots[id as usize];
         let is_answer = entry.trust == Trust::Tentative
             && sequence == self.seed.sign(&(entry.flow, entry.sequence));
@@ -98,6 +97,12 @@ impl Entries {
 }
 
 impl Connections {
+    /// Returns true if a client's RST with this sequence number answers a challenge or a question
+    /// of the ATM. It must then not count as a close.
+    pub(crate) fn accept_answer(&mut self, id: u32, sequence: u32, now: Instant) -> bool {
+        self.entries.refute(id, sequence, now) || self.accept_denial(id, sequence)
+    }
+
     /// Notes a doubtful SYN, and returns the acknowledgement number for its challenge. A client
     /// that is connecting replies to such a wrong number with an RST that has it as its sequence
     /// number. A connected one does not, and a blind forger never learns it.

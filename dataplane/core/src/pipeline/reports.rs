@@ -102,6 +102,9 @@ impl Pipeline {
     fn replay_request(&mut self, id: u32, segment: &Segment, now: Instant) {
         let cx = &mut self.context();
         let connections = &mut cx.flows.connections;
+        if segment.resets() && connections.accept_answer(id, segment.sequence, now) {
+            return;
+        }
         connections.check_sequence(id, segment.kind, segment.sequence, now);
         let service = cx.routing.table.service_of(connections[id].flow.service());
         if service.is_ok_and(|it| it.observes(segment.kind)) && connections[id].is_starting() {

@@ -649,6 +649,26 @@ fn a_connection_that_reuses_the_ports_of_an_expiring_one_keeps_its_bindings() {
 }
 
 #[test]
+fn the_answer_to_a_challenge_counts_although_the_kernel_forwards_it() {
+    let Some(mut rig) = busy(committed(ALL)) else {
+        return;
+    };
+    let port = port(0, 1);
+    for (flags, offset) in [(SYN, 0), (ACK, 1), (FIN | ACK, 1 << 30)] {
+        assert_eq!(rig.by_kernel(&segment(port, flags, offset)), Some(0));
+    }
+    rig.install(table_with(Scheduler::Maglev, &server_sets(ALL, FEWER, 2)));
+    let syn = segment(port, SYN, 1 << 25);
+    rig.sent();
+    assert_eq!(rig.packet(&syn), Verdict::Challenge);
+    let [challenge] = rig.sent().try_into().unwrap();
+    let header = dataplane_wire::tcp::Tcp::parse(&challenge[34..]).unwrap();
+    let answer = numbered(tcp(port, QUORUM, RST, b""), 4, header.acknowledgement);
+    assert_eq!(rig.by_kernel(&answer), Some(0));
+    assert_eq!(rig.packet(&syn), Verdict::Held);
+}
+
+#[test]
 fn a_segment_that_a_reported_reset_has_overtaken_revives_nothing() {
     let Some(mut rig) = busy(committed(DSR)) else {
         return;
