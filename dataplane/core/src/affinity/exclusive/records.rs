@@ -4,6 +4,7 @@
 use conf::Replication;
 use model::Instant;
 use model::connections::ecmp::RefSet;
+use model::connections::phase::Update;
 use model::connections::{Binding, ConnectionChange};
 use model::ids::ServerId;
 use model::planted::{self, Bug};
@@ -46,8 +47,12 @@ impl Exclusive {
         let id = cx.open((flow, opening.binding), first, opening.record, held, now)?;
         cx.link(id);
         self.stick(cx, (flow, opening.binding.server), now, permit);
-        if !cx.flows.connections[id].record.is_local() {
-            self.note(cx, id, now, permit);
+        let connections = &mut cx.flows.connections;
+        match connections[id].record.is_local() {
+            true => {}
+            // Only a note overrides an older one, even where records otherwise come first.
+            false if connections.noted.contains(id) => self.push_note(connections, id, now),
+            false => self.note(cx, id, now, permit),
         }
         Ok(id)
     }
@@ -175,6 +180,12 @@ impl Exclusive {
             if !is_closing && let Ok(mut permit) = cx.gate.permit(now, out) {
                 let _repeated_if_full = permit.write(ConnectionChange::Close(flow.key()));
             }
+            return None;
+        }
+        // An older note of the key would override this record, so the new note ends the wait.
+        if entry.waits() && !is_outdated && self.notes.awaits(id) {
+            connections.sync(id, SyncEvent::Opened);
+            connections.apply_update(id, Update::default(), now);
             return None;
         }
         connections.confirm(id, binding, now);

@@ -155,6 +155,33 @@ fn an_address_is_shared_only_after_its_owner_has_recorded_the_notes() {
     }
 }
 
+/// An address that is about to be shared has its connections recorded at once.
+#[test]
+fn a_record_releases_no_packet_while_an_older_note_names_another_server() {
+    let mut cluster = Cluster::unshared("wrr");
+    let first = cluster.connect_noted(7);
+    cluster.at_once(0, &segment(7, RST));
+    cluster.weights[first] = 0;
+    cluster.set_shared(true);
+    while cluster.propose(0) || cluster.apply(0) {}
+    cluster.pass(SECOND / 2);
+    cluster.sent(0);
+    assert_eq!(cluster.receive(0, &segment(7, SYN)), Verdict::Held);
+    for _ in 0..8 {
+        while cluster.propose(0) || cluster.apply(0) {}
+        cluster.pass(SECOND / 10);
+    }
+    let (recorded, _) = cluster.state.connections().record(&cluster.key(7)).unwrap();
+    let address = cluster.state.servers()[&recorded.server].address;
+    assert_eq!(address, SERVERS[1 - first]);
+    assert_eq!(cluster.sent(0), []);
+    cluster.reach(1);
+    assert_eq!(cluster.sent(0), [1 - first]);
+    cluster.crash(0, 2);
+    cluster.run();
+    assert_eq!(cluster.at_once(2, &segment(7, ACK)), 1 - first);
+}
+
 /// Returns a cluster whose owner has a record of port 7 only in a fork, and that port's server.
 fn recorded_in_a_fork() -> (Cluster, usize) {
     let mut cluster = Cluster::unshared("wrr");
