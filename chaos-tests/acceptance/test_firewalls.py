@@ -6,6 +6,7 @@ The tests share a pair of ATMs and one server, and each installs its firewall on
 server's firewall admits every balanced port, so a client that is refused was refused by an ATM.
 """
 
+import json
 import os
 import re
 import signal
@@ -27,7 +28,7 @@ VIPS = ("10.1.0.100", "fd00:10:1::100")
 CONF = f"""\
 Services
   Service web tcp:80 http
-  Service echo tcp:443 connect
+  Service echo tcp:443 connect scheduler=wrr
   Service closed tcp:81 connect
   Service datagrams udp:53 none
   Service closed-datagrams udp:54 none
@@ -264,6 +265,10 @@ class Firewalls(unittest.TestCase):
             self.expect_named(CLOSED)
         with self.subTest("as set up"):
             self.expect_served(OPEN)
+        with self.subTest("the kernel's notes pass without a rule"):
+            before, port = self.count_offloaded(), Port(VIPS[0], 443, "tcp")
+            wait_for("the fast path", lambda: self.is_served(port)
+                     and self.count_offloaded() > before + 10)
         for command in commands:
             with self.subTest(command):
                 with self.unbroken_traffic():
@@ -341,6 +346,10 @@ class Firewalls(unittest.TestCase):
 
         # An ATM tries its firewall at least once a minute.
         wait_for("the status", is_named, 90, [AssertionError])
+
+    def count_offloaded(self) -> int:
+        replies = map(json.loads, at_once(self.atms, "atmctl --output json counters"))
+        return sum(int(reply["counters"].get("connection-offloaded", 0)) for reply in replies)
 
     def describe_cluster(self) -> str:
         return self.atms[0].sh("atmctl status 2>&1 || :")
