@@ -370,13 +370,13 @@ fn a_large_table_is_merged_while_new_connections_come() {
     cluster.wait_until_alone(&active);
     let known = |status: Status| status.connections + status.idle_connections;
     let (client, began) = (cluster.host("client"), Instant::now());
-    // Limit the time, because single-datagram flows expire after two minutes. A busy machine may
-    // therefore create fewer than `FLOWS`.
+    // Limit the time, because the flows expire. A busy machine may create fewer than `FLOWS`.
     let mut flows = 0;
-    while flows < FLOWS && began.elapsed() < Duration::from_secs(45) {
-        for _ in 0..4 {
-            let socket = client.in_netns(|| UdpSocket::bind("0.0.0.0:0"));
-            let socket = socket.unwrap().unwrap();
+    while flows < FLOWS && began.elapsed() < Duration::from_secs(90) {
+        let bind = |()| client.in_netns(|| UdpSocket::bind("0.0.0.0:0"));
+        let sockets = [(); 5].map(|it| bind(it).unwrap().unwrap());
+        // Only a flow that outlasts its first exchange gets a record.
+        for socket in sockets.iter().chain(&sockets) {
             for port in 1000..6000 {
                 socket.send_to(b"x", (cluster.vip(), port)).unwrap();
                 if port % 100 == 0 {

@@ -117,7 +117,7 @@ fn reused_ports_leave_a_drained_server(cluster: &TestCluster, ports: &Range<u16>
         "reused ports left in round {rounds}, after {:?}",
         begun.elapsed()
     );
-    cluster.admin("server enable serv1");
+    cluster.admin("server enable serv1 --wait");
 }
 
 /// IPVS hashes each client to one server, and drops its packets if that server has weight 0:
