@@ -65,6 +65,11 @@ impl Counts {
         self.max
     }
 
+    /// Returns false if the service certainly has no entry.
+    pub(crate) fn may_have(&self, service: VirtualServiceId) -> bool {
+        self.remote > 0 || self.by_service.get(service) > 0
+    }
+
     /// Returns the number of entries that count towards `NumConnections`.
     const fn own(&self) -> usize {
         self.all - if self.has_ecmp { self.remote } else { 0 }

@@ -87,6 +87,13 @@ impl Journal {
         changes.map(std::mem::take).unwrap_or_default()
     }
 
+    /// Returns whether a binding of this service is yet to be written or removed.
+    pub(crate) fn names(&self, service: VirtualServiceId) -> bool {
+        let mut changes = self.changes.iter().flatten();
+        changes
+            .any(|it| matches!(it, Change::Binding(Half::Requests(it)) if it.service() == service))
+    }
+
     /// Notes a service's VIP and protocol, and returns the previous ones.
     pub(crate) fn set_service(
         &mut self,

@@ -98,13 +98,20 @@ impl Offloader {
 
     /// Takes note of the table that has just been installed.
     pub(crate) fn follow_table(&mut self, cx: &mut Context<'_>, old: &ServiceTable) {
-        let journal = &mut cx.flows.connections.journal;
+        let connections = &mut cx.flows.connections;
         let mut has_other_keys = false;
         for service in cx.routing.table.services() {
-            let end = (service.vip, service.protocol);
-            let before = journal.set_service(service.id, end);
-            has_other_keys |= before.map_or(self.lacks_service, |it| it != end);
+            let (id, end) = (service.id, (service.vip, service.protocol));
+            has_other_keys |= match connections.journal.set_service(id, end) {
+                None => self.lacks_service,
+                // A new service gets the lowest free ID, and must not empty the map for that.
+                Some(before) if before != end => {
+                    connections.counts().may_have(id) || connections.journal.names(id)
+                }
+                Some(_) => false,
+            };
         }
+        let journal = &mut connections.journal;
         // A host that is no longer a server's next hop has lost its neighbour entry.
         for hop in old.next_hops() {
             if !cx.routing.ifaces.get(hop.iface).neighbours.has(hop.address) {

@@ -13,7 +13,7 @@ const OTHER_CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 8);
 /// leave to the forwarder. The others follow the change in the kernel.
 type Change = (&'static str, fn(&mut ForwardingTable), &'static [usize]);
 
-const CHANGES: [Change; 17] = [
+const CHANGES: [Change; 18] = [
     ("nothing", |_| {}, &[]),
     (
         "a weight",
@@ -74,6 +74,11 @@ const CHANGES: [Change; 17] = [
         &[],
     ),
     ("a client is blocked", |it| block(it, "192.0.2.8"), &[2]),
+    (
+        "the ID of a service without connections is reused",
+        |it| service(it, 70).protocol = Protocol::Udp,
+        &[],
+    ),
     ("routes", |it| it.next_hop = NextHop::new(|_| None), &[4]),
 ];
 
