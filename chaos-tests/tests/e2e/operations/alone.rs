@@ -373,8 +373,8 @@ fn a_large_table_is_merged_while_new_connections_come() {
     // Limit the time, because the flows expire. A busy machine may create fewer than `FLOWS`.
     let mut flows = 0;
     while flows < FLOWS && began.elapsed() < Duration::from_secs(90) {
-        let bind = |()| client.in_netns(|| UdpSocket::bind("0.0.0.0:0"));
-        let sockets = [(); 5].map(|it| bind(it).unwrap().unwrap());
+        let bind = || client.in_netns(|| UdpSocket::bind("0.0.0.0:0"));
+        let sockets = Vec::from_iter((0..5).map(|_| bind().unwrap().unwrap()));
         // Only a flow that outlasts its first exchange gets a record.
         for socket in sockets.iter().chain(&sockets) {
             for port in 1000..6000 {

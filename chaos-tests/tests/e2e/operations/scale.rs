@@ -13,7 +13,7 @@ use crate::common::{ensure, require_lab, retry};
 
 const VIPS: u16 = 2000;
 /// This is longer than any pause within a burst of announcements.
-const BURST_PAUSE_MAX: Duration = Duration::from_secs(1);
+const BURST_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[test]
 #[ignore = "slow: make test-full"]

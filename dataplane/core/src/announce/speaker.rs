@@ -72,8 +72,8 @@ pub(crate) struct Speaker {
     deadline: Instant,
     /// The number of completed steps since the burst began.
     step: usize,
-    /// The number of VIPs already covered by the current step.
-    done: usize,
+    /// The last VIP that the current step has covered. A new table then repeats no other.
+    last: Option<IpAddr>,
     /// The time of each VIP's latest defence, which may still be pending.
     defended: BTreeMap<IpAddr, Instant>,
     /// The pending announcements of single VIPs, ordered by due time.
@@ -100,8 +100,6 @@ impl Speaker {
 
     /// Starts a burst for these VIPs alone, unless this ATM has never been active.
     pub(crate) fn add_vips(&mut self, vips: &[IpAddr], now: Instant) {
-        // Restart the current announcement, because the other VIPs may have moved in the list.
-        self.done = 0;
         if self.due.is_none() {
             return;
         }
@@ -209,17 +207,18 @@ impl Speaker {
                 true => budget::BURST as usize,
                 false => BATCH,
             };
-            let vips = table.vips.iter().skip(self.done).take(batch);
+            let done = table.vips.partition_point(|vip| Some(*vip) <= self.last);
+            let vips = table.vips.iter().skip(done).take(batch);
             if let Some(later) = delay(vips.len(), self.deadline) {
                 self.due = Some(later);
                 return;
             }
             vips.for_each(|vip| send(*vip, self.step));
-            self.done += batch;
-            if self.done < table.vips.len() {
+            if done + batch < table.vips.len() {
+                self.last = Some(table.vips[done + batch - 1]);
                 return;
             }
-            (self.done, self.step) = (0, self.step.saturating_add(1));
+            (self.last, self.step) = (None, self.step.saturating_add(1));
             let interval = table.arp_interval.max(INTERVAL_MIN);
             let due = now + pause_before(self.step).map_or(interval, |it| it.min(interval));
             (self.due, self.deadline) = (Some(due), due + PATIENCE);

@@ -45,7 +45,6 @@ impl Forwarder {
             .retain(table.services.iter().map(|it| it.id), servers);
         let previous = cx.routing.install(table, now);
         cx.flows.connections.set_offers(&cx.routing.table);
-        let has_other_vips = cx.routing.table.vips != previous.vips;
         let keys_changed = !cx.routing.table.has_reverse_keys_of(&previous);
         let refuses_others = cx.routing.table.refuses_others_than(&previous);
         self.offloader.follow_table(cx, &previous);
@@ -67,9 +66,7 @@ impl Forwarder {
         if services.any(|it| it.resets_more_than(old(it.id))) {
             self.pipeline.begin_resets(now);
         }
-        if has_other_vips || !added.is_empty() {
-            self.announcer.add_vips(&added, now);
-        }
+        self.announcer.add_vips(&added, now);
         self.update_awaited(now);
     }
 

@@ -34,6 +34,7 @@ const FEW_PORTS: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTable {
     pub(crate) applied_index: u64,
+    /// Sorted.
     pub(crate) vips: Vec<IpAddr>,
     pub(crate) arp_interval: Duration,
     pub(crate) next_hop: NextHop,
@@ -218,7 +219,7 @@ impl ServiceTable {
             stamp: table.stamp,
             roles: table.roles,
             silent_vips: table.silent_vips,
-            vips: table.vips,
+            vips: sorted(table.vips.into_iter()),
             services,
             by_port,
             by_range,

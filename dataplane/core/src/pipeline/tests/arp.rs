@@ -181,6 +181,26 @@ fn a_new_vip_is_announced_by_the_active_one() {
 }
 
 #[test]
+fn an_announcement_reaches_the_last_of_many_vips_while_others_come_and_go() {
+    let with = |count: u8| {
+        let (mut table, vip) = (table(), |host| IpAddr::from([10, 1, 1, host]));
+        table.vips.extend((count % 2..200).map(vip));
+        table
+    };
+    let mut rig = Rig::active();
+    rig.install(with(0));
+    rig.sleep(6 * SECOND);
+    rig.sent();
+    rig.forwarder.links_changed(rig.now);
+    for change in 1..=4 {
+        rig.tick();
+        rig.install(with(change));
+    }
+    let is_last = |frame: &Vec<u8>| frame[28..32] == [10, 1, 1, 199];
+    assert!(rig.sent().iter().any(is_last));
+}
+
+#[test]
 fn a_broadcast_claim_is_counted_and_contested_within_a_second() {
     let mut rig = Rig::active();
     let claim = from_router(2, MacAddr::BROADCAST, VIP, VIP);
