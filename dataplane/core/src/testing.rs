@@ -40,6 +40,8 @@ pub struct Recorder {
     pub delivered: Vec<Vec<u8>>,
     /// The frames relayed to another ATM.
     pub relayed: Vec<Vec<u8>>,
+    /// The length of `frames` when the last frame was relayed.
+    pub relayed_after: usize,
     /// The requested open records.
     pub opened: Vec<(ConnectionKey, Binding)>,
     /// The requested close records.
@@ -76,6 +78,7 @@ impl Sink for Recorder {
 
     fn relay(&mut self, _iface: IfaceId, head: &[u8], body: &[u8]) {
         self.relayed.push([head, body].concat());
+        self.relayed_after = self.frames.len();
     }
 
     fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {

@@ -1,8 +1,9 @@
 //! Sends and receives the frames for the tie-breaker lease (ADR-0031). `failover::tie_breaker`
 //! makes the decisions.
 //!
-//! Invariant: the query to the tie-breaker is the last frame of a request, so its reply arrives
-//! only after all the other frames were sent.
+//! Invariant: the query to the tie-breaker follows the probes and the broadcasts, so its reply
+//! arrives only after those were sent. Routed beacons come last: they cause echoes and redirects,
+//! which would take the reply's place in a full queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -154,8 +155,8 @@ impl TieBreaker {
         *self.awaited.insert(substitute.unwrap_or(hop))
     }
 
-    /// Broadcasts the beacon on every interface, sends it through the tie-breaker at `hop` if the
-    /// request says so, and queries that host or its substitute.
+    /// Broadcasts the beacon on every interface, queries the tie-breaker at `hop` or its
+    /// substitute, and sends the beacon through the tie-breaker if the request says so.
     pub(crate) fn ask<S: Sink>(
         &mut self,
         ifaces: &mut Ifaces,
@@ -190,13 +191,6 @@ impl TieBreaker {
                 .acknowledges
                 .and_then(|it| NonZeroU64::new(it.as_nanos())),
         };
-        if let Some((Hop { iface, .. }, mac)) = router {
-            // A router may forward only one IP version, and not the one in which it is asked.
-            let nic = ifaces.get(iface);
-            for atm in nic.atms.addresses_of_both_versions() {
-                gate::route_beacon(iface, &nic.interface, &beacon, (mac, atm), out);
-            }
-        }
         for (iface, nic) in ifaces.iter() {
             // Without an address of its own, the interface may share its MAC address with another
             // ATM. A backup's frame would then attract that ATM's traffic.
@@ -218,6 +212,13 @@ impl TieBreaker {
         if hop.address.is_ipv6() {
             let interface = &ifaces.get(hop.iface).interface;
             gate::solicit(hop.iface, interface, hop.address, None, out, counters);
+        }
+        if let Some((Hop { iface, .. }, mac)) = router {
+            // A router may forward only one IP version, and not the one in which it is asked.
+            let nic = ifaces.get(iface);
+            for atm in nic.atms.addresses_of_both_versions() {
+                gate::route_beacon(iface, &nic.interface, &beacon, (mac, atm), out);
+            }
         }
     }
 

@@ -162,7 +162,10 @@ fn routed_copies(is_routed: bool, has_replied: bool) -> Vec<Vec<u8>> {
         needs_own_frame: false,
         is_routed,
     };
-    send(&mut rig, GATEWAY.into(), request);
+    let sent = send(&mut rig, GATEWAY.into(), request);
+    // Replies to the copies would otherwise take the last places in a full queue towards this ATM.
+    let is_query_first = rig.out.relayed.is_empty() || rig.out.relayed_after == sent.len();
+    assert!(is_query_first, "a copy precedes the query");
     std::mem::take(&mut rig.out.relayed)
 }
 
