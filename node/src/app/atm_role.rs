@@ -41,9 +41,6 @@ const SWITCHOVERS_MAX: usize = 4;
 /// The timeout for each step of a graceful shutdown. It is long enough for the lease to expire.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The longest wait for the records of the newest connections, which take a few commits.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The longest wait for the packets of a switchover, none of which is held for more than 500 ms.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -335,13 +332,7 @@ impl AtmRole {
                 }
             }
             bgp::drain(&node).await;
-            // Without a successor, nobody may be left to keep this ATM's notes.
-            if node.is_forwarding()
-                && !node.serves_alone()
-                && node.engine.record_notes().await.is_ok()
-            {
-                let _stops_anyway = node.engine.await_records(RECORD_TIMEOUT).await;
-            }
+            moves::record_notes(&node).await;
             let _late = tokio::time::timeout(RELAY_TIMEOUT, relay_held(&self.dataplane)).await;
         }
         // Keep the Peer port open, so that the successor can ask whether the demotion has ended.

@@ -14,6 +14,8 @@ use crate::timing::poll_until;
 
 /// The longest wait for a planned move. It covers an election and the lease wait after it.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The longest wait for the records of the newest connections, which take a few commits.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// At shutdown, lets this ATM's addresses and traffic move to other ATMs, and releases its lease.
 pub(crate) async fn leave(node: &Node) {
@@ -26,7 +28,18 @@ pub(crate) async fn leave(node: &Node) {
         warn!("stopping before another ATM has taken over all addresses");
     }
     bgp::drain(node).await;
+    if node.read(|state| node.own_lease(state)).is_some() {
+        record_notes(node).await;
+    }
     node.release_lease().await;
+}
+
+/// Records the noted connections just before this ATM stops forwarding. Without a successor, nobody
+/// may be left to keep their notes.
+pub(crate) async fn record_notes(node: &Node) {
+    if node.is_forwarding() && node.engine.record_notes().await.is_ok() {
+        let _stops_anyway = node.engine.await_records(RECORD_TIMEOUT).await;
+    }
 }
 
 /// Waits until the ATM `name` owns no address that another ATM could take over. Returns false after

@@ -9,7 +9,7 @@ use chaos_tests::nemesis::{Fault, Target};
 use conf::Scheduler;
 use proto::admin::v1::GetCountersResponse;
 
-use crate::common::{assert_unbroken, ensure, retry, slow_tests};
+use crate::common::{assert_unbroken, ensure, retry, slow_tests, with_host_option};
 use crate::fixture::{Spec, TestCluster, start};
 
 fn with_fast_path(spec: Spec) -> Spec {
@@ -112,6 +112,33 @@ fn connections_that_begin_while_all_disks_hang_survive_a_crash() {
     cluster.wait_for_successor(&active);
     assert_unbroken(client);
     killed.end();
+}
+
+/// Stops a whole cluster, whose memory then has no note. `option` is that of the virtual host.
+fn outlast_a_planned_stop_of_all(option: &str) {
+    let spec = Spec::healthy(3, 3).witness().only_lines();
+    let spec = spec.map(|text| with_host_option(text, option));
+    let cluster = start!(spec.scheduler(Scheduler::Wrr));
+    cluster.end("atm2");
+    cluster.wait_for_flow(&cluster.flowing_lines(3));
+    let client = cluster.open_idle(20);
+    for host in ["atm1", "atm3"] {
+        cluster.end(host);
+    }
+    for host in ["atm1", "atm3"] {
+        cluster.inject(Fault::RESTART, host);
+    }
+    cluster.wait_for_successor("atm2");
+    assert_unbroken(client);
+}
+
+#[test]
+fn the_last_atm_records_its_notes_before_it_returns_its_node_lease() {
+    outlast_a_planned_stop_of_all("prefer=10.1.0.1");
+}
+
+slow_tests! {
+    the_last_atm_records_its_notes_before_it_stops: outlast_a_planned_stop_of_all("");
 }
 
 #[test]
