@@ -174,7 +174,7 @@ impl World<'_> {
         for (index, atm) in self.cluster.atms.iter_mut().enumerate() {
             if atm.starts_at.take_if(|at| *at <= now_ms).is_some() {
                 atm.is_off = false;
-                self.promises.note_change(now_ms);
+                self.promises.note_start(now_ms, index);
                 if self.plan.verbose {
                     eprintln!("{now_ms} ms: atm{} starts", index + 1);
                 }

@@ -95,6 +95,12 @@ impl Promises {
         self.changed_at = now_ms;
     }
 
+    /// A process may start in the millisecond in which the last one exited, and never be seen down.
+    pub(super) fn note_start(&mut self, now_ms: u64, atm: usize) {
+        self.note_change(now_ms);
+        self.atms[atm].has_forgotten = true;
+    }
+
     pub(super) const fn may_overlap(&self) -> bool {
         self.overlap_left > 0
     }
@@ -271,8 +277,10 @@ impl World<'_> {
                 self.connections
                     .abandon(|_, only_at| only_at.is_some_and(is_other));
             }
+            // An ATM that takes over alone asks nobody, although a partition may just have ended.
             let is_out = |other: &usize| {
                 self.promises.atms[*other].has_forgotten
+                    || (begins && view.is_alone() && *other != atm)
                     || !self.cluster.is_running(*other)
                     || !self.cluster.faults.are_connected(atm, *other)
             };

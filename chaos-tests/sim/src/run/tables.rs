@@ -89,6 +89,7 @@ impl Tables {
         let mut connections = connections.take_while(|_| state.node_leases().count() == 0);
         connections.find_map(|connection| {
             let Acknowledged { client, server, .. } = connection;
+            let (host, opened_ms) = (connection.host, connection.opened_ms);
             let noted = key(state, connection).and_then(|key| notes.get(&key));
             let address = match noted {
                 Some(server) => state.servers().get(server).map(|it| it.address),
@@ -99,7 +100,7 @@ impl Tables {
                 let by = noted.map_or(by, |_| "note");
                 format!(
                     "the {by} of {client:?} is {address:?}, but serv{server} acknowledged the \
-                     connection"
+                     connection to host {host}, which was opened at {opened_ms} ms"
                 )
             })
         })
