@@ -235,6 +235,11 @@ impl History {
         assert!(!is_lost, "wrong server for port {port}: none");
     }
 
+    /// Returns the server of a port's connection, if that is open.
+    pub(super) fn server_of(&self, port: u16) -> Option<usize> {
+        self.connections.get(&port).filter(|it| !it.is_over)?.server
+    }
+
     /// Checks the frames that the ATMs have sent.
     pub(super) fn check(&mut self) {
         let atms = self.cluster.atms.iter_mut();

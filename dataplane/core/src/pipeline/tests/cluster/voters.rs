@@ -263,6 +263,23 @@ impl Cluster {
         collection.finish()
     }
 
+    /// Returns whether the members without a note of `key` are enough to end a collection.
+    pub(super) fn may_collect_without(&self, key: ConnectionKey) -> bool {
+        let (services, members) = (BTreeSet::from([key.service]), &self.membership.members);
+        let mut collection = Collection::new(services.clone(), self.membership.voters.clone());
+        for member in members {
+            let answer = self.members[*member].notebook.read(&services);
+            let has_note = answer.iter().any(|(item, _)| match item {
+                Item::Page(_, notes) => notes.iter().any(|it| it.key == key),
+                Item::Mark(..) => false,
+            });
+            if !has_note {
+                collection.add(node(*member), answer);
+            }
+        }
+        collection.is_complete(members.iter().copied().map(node))
+    }
+
     /// Delivers all of an ATM's notes, and all answers to it. Returns false if there were none.
     pub(super) fn exchange(&mut self, atm: usize) -> bool {
         self.follow_members(atm);

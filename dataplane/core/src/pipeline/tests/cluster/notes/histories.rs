@@ -85,17 +85,44 @@ impl Run {
                 cluster.atms[atm].load(&cluster.state, cluster.log.len());
                 self.end_handshakes();
             }
-            971..978 => self.change_members(member),
+            971..975 => self.change_members(member),
+            // A joint configuration is usually over before any note has moved.
+            975..978 => (0..2).for_each(|_| self.change_members(member)),
             978..984 => self.crash(member, any),
             984..990 => self.crash(atm, any),
             990..995 => self.share_address(),
             _ => self.move_address(any),
         }
         self.history.check();
+        if choice < 350 {
+            self.check_notes();
+        }
         // Such an ATM may lag behind a move, which then ends its hashed entries.
         let is_sharing = |it: &Atm| it.rig.forwarder.pipeline.routing.table.has_ecmp;
         if self.history.cluster.atms.iter().any(is_sharing) {
             self.end_handshakes();
+        }
+    }
+
+    /// Checks what a successor would collect now. Few histories have a takeover in the short time
+    /// for which a note is wrong or missing.
+    fn check_notes(&self) {
+        let cluster = &self.history.cluster;
+        let notes = cluster.all_notes().0.into_iter();
+        for (key, noted) in BTreeMap::from_iter(notes.map(|it| (it.key, it.binding.server))) {
+            let Some(server) = self.history.server_of(key.port) else {
+                continue;
+            };
+            let (port, noted) = (key.port, cluster.state.servers().get(&noted));
+            let is_right = noted.is_some_and(|it| it.address == SERVERS[server]);
+            assert!(is_right, "wrong server for port {port} in its note");
+            let needs_note = cluster.scheduler.starts_with('w')
+                && cluster.state.connections().get(&key).is_none();
+            let is_lost = needs_note && cluster.may_collect_without(key);
+            assert!(
+                !is_lost,
+                "wrong server for port {port}: its note may be missed"
+            );
         }
     }
 
@@ -186,8 +213,11 @@ impl Run {
             vec![new.clone()]
         } else if member < self.history.cluster.atms.len() || self.faults > 0 {
             return;
-        } else if members.insert(member) {
-            self.history.cluster.forget(member);
+        } else if !members.contains(&member) {
+            // Several new voters can be a majority without any of those that had a note.
+            for new in (member..5).filter(|it| members.insert(*it)) {
+                self.history.cluster.forget(new);
+            }
             sets
         } else if !old.contains(&node(member)) {
             vec![old, members.iter().copied().map(node).collect()]
@@ -261,7 +291,7 @@ fn each_planted_bug_is_found() {
         Bug::FormerVotersCount,
     ] {
         let _planted = on_this_thread(bug);
-        let panic = std::panic::catch_unwind(|| run(0..2000, false)).expect_err(bug.name());
+        let panic = std::panic::catch_unwind(|| run(0..300, false)).expect_err(bug.name());
         let message = panic.downcast_ref::<String>().unwrap();
         assert!(message.contains("wrong server"), "{bug}: {message}");
         println!("{bug} is found");
