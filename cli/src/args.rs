@@ -2,6 +2,7 @@
 
 mod changes;
 mod deployment;
+mod help;
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -23,6 +24,7 @@ use crate::commands::setup::{InitArgs, JoinArgs, TokenCommand};
 use crate::endpoint::Endpoint;
 pub(crate) use changes::{NewServer, VersionOptions};
 pub(crate) use deployment::{DrainOptions, OwnServerCommand, WaitOptions};
+pub(crate) use help::parse;
 
 /// Manage a cluster of ATMs.
 #[derive(Debug, Parser)]
@@ -35,7 +37,7 @@ pub(crate) struct Cli {
 }
 
 const EXIT_CODES: &str = "\
-Exit codes, except of `status --check`:
+Exit codes, except of `status --check` and `config diff --exit-code`:
    0  done
    1  the cluster refused, the configuration is invalid, or a drill failed
    2  wrong usage, or a file cannot be read
@@ -44,6 +46,7 @@ Exit codes, except of `status --check`:
 
 /// Options that apply to every command.
 #[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// The ATM to contact, by host or by local socket path; several, separated by commas, are tried
     /// in order
@@ -734,6 +737,9 @@ pub(crate) enum ConfigCommand {
         /// A version [default: the current one], a file, or a version and what to compare it with
         #[arg(value_name = "[N] [N|FILE]", num_args = 0..=2)]
         what: Vec<String>,
+        /// Exit with 1 if there is a difference, with 0 if there is none, and higher on an error
+        #[arg(long)]
+        exit_code: bool,
         /// Read this ATM's own replica, which may be stale; works without a quorum
         #[arg(long)]
         local: bool,

@@ -23,7 +23,7 @@ use trust::{Keys, Role};
 
 use crate::args::Global;
 use crate::endpoint::Endpoint;
-use crate::error::CliError;
+use crate::error::{CliError, without_errno};
 use crate::output;
 
 /// The time limit for connecting, including name resolution. A running ATM accepts at once.
@@ -348,9 +348,12 @@ fn classify(status: &Status, timeout: Duration) -> (StatusClass, String) {
             StatusClass::Refused,
             format!("that ATM does not support this command ({})", message()),
         ),
+        Code::InvalidArgument => (
+            StatusClass::Refused,
+            without_field(status).unwrap_or_else(message),
+        ),
         Code::Ok
         | Code::Unknown
-        | Code::InvalidArgument
         | Code::NotFound
         | Code::AlreadyExists
         | Code::PermissionDenied
@@ -364,6 +367,17 @@ fn classify(status: &Status, timeout: Duration) -> (StatusClass, String) {
     }
 }
 
+/// Describes an invalid field whose name is no plain word. A time such as `for_ms` has the option
+/// of the same name.
+fn without_field(status: &Status) -> Option<String> {
+    let violation = status.get_details_bad_request()?.field_violations.pop()?;
+    let (field, why) = (violation.field, violation.description);
+    match field.strip_suffix("_ms") {
+        Some(option) => Some(format!("--{}: {why}", option.replace('_', "-"))),
+        None => field.contains('_').then_some(why),
+    }
+}
+
 fn timeout_message(timeout: Duration) -> String {
     format!("no answer within {timeout:?}")
 }
@@ -372,8 +386,11 @@ fn timeout_message(timeout: Duration) -> String {
 pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let cause = std::iter::successors(Some(error), |error| (*error).source()).last();
     let io = cause.and_then(|cause| cause.downcast_ref::<io::Error>());
-    if io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
-        return "permission denied: run as root or as a member of the group atm".to_owned();
+    match io {
+        Some(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            "permission denied: run as root or as a member of the group atm".to_owned()
+        }
+        Some(error) if error.raw_os_error().is_some() => without_errno(error).to_lowercase(),
+        Some(_) | None => cause.map_or_else(String::new, ToString::to_string),
     }
-    cause.map_or_else(String::new, ToString::to_string)
 }

@@ -18,7 +18,7 @@ pub(crate) enum CliError {
     /// The configuration file has errors, which have already been printed.
     #[error("{file}: the configuration is invalid")]
     Invalid { file: String },
-    #[error("cannot read {}: {source}", path.display())]
+    #[error("cannot read {}: {}", path.display(), without_errno(source))]
     File { path: PathBuf, source: io::Error },
     /// A packet capture is unreadable or damaged.
     #[error("cannot read {}: {source}", path.display())]
@@ -33,7 +33,7 @@ pub(crate) enum CliError {
     /// The options contradict each other or the configuration.
     #[error("{0}")]
     Usage(String),
-    #[error("cannot write {}: {source}", path.display())]
+    #[error("cannot write {}: {}", path.display(), without_errno(source))]
     Write { path: PathBuf, source: io::Error },
     /// The connection failed, or no response arrived in time.
     #[error("cannot reach {endpoint}: {why} (is atmd running there? --endpoint names another ATM)")]
@@ -62,13 +62,19 @@ pub(crate) enum CliError {
         time: std::time::Duration,
         why: String,
     },
-    /// `status --check` has printed its result and exits with this code.
-    #[error("the cluster is not healthy")]
+    /// The command has printed its result, and exits with this code.
+    #[error("exit code {0}")]
     Checked(u8),
-    #[error("cannot write the output: {0}")]
+    #[error("cannot write the output: {}", without_errno(.0))]
     Output(io::Error),
     #[error("cannot start: {0}")]
     Runtime(io::Error),
+}
+
+/// Describes an error as strerror(3) does.
+pub(crate) fn without_errno(error: &io::Error) -> String {
+    let errno = error.raw_os_error().map(nix::errno::Errno::from_raw);
+    errno.map_or_else(|| error.to_string(), |it| it.desc().to_owned())
 }
 
 /// Exit codes from sysexits.h.

@@ -16,13 +16,11 @@ mod table;
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 use crate::args::Cli;
 use crate::error::CliError;
 
 fn main() -> ExitCode {
-    match try_main(&Cli::parse()) {
+    match try_main(&args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }

@@ -81,7 +81,16 @@ pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), 
         ConfigCommand::Confirm { number } => confirm(global, *number).await,
         ConfigCommand::Export => export(global).await,
         ConfigCommand::History { local } => history(global, *local).await,
-        ConfigCommand::Diff { what, local } => diff(global, what, *local).await,
+        ConfigCommand::Diff {
+            what,
+            local,
+            exit_code,
+        } => match (diff(global, what, *local).await, exit_code) {
+            (Ok(true), true) => Err(CliError::Checked(1)),
+            // A script must not take a refusal for a difference.
+            (Err(CliError::Refused(why)), true) => Err(CliError::Usage(why)),
+            (outcome, _) => outcome.map(drop),
+        },
     }
 }
 
@@ -260,8 +269,9 @@ async fn export(global: &Global) -> Result<(), CliError> {
     }))
 }
 
-/// Compares a configuration version with its predecessor, another version or a file.
-async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliError> {
+/// Compares a configuration version with its predecessor, another version or a file. Returns true
+/// if they differ.
+async fn diff(global: &Global, what: &[String], local: bool) -> Result<bool, CliError> {
     let number = |text: &String| text.parse().ok().filter(|version| *version > 0);
     let (version, other) = match what {
         [] => (0, None),
@@ -301,10 +311,11 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliEr
     let difference = difference.header(&before.0, &after.0).to_string();
     match global.output {
         Format::Json => {
-            output::print_json(&json!({ "difference": difference, "effects": effects }))
+            output::print_json(&json!({ "difference": difference, "effects": effects }))?;
         }
-        Format::Table => output::print(&(difference + &effects::render(&effects))),
+        Format::Table => output::print(&(difference + &effects::render(&effects)))?,
     }
+    Ok(before.1 != after.1)
 }
 
 /// Fetches a configuration version. Version 0 selects the current one.

@@ -333,4 +333,13 @@ fn a_file_is_compared_with_the_version_in_force() {
         ""
     );
     atmctl_against(&double, &["config", "diff", &file, "3"]).failed(2);
+    let code = |double, what: &[&str]| {
+        atmctl_against(double, &[&["config", "diff", "--exit-code"], what].concat()).code
+    };
+    assert_eq!(
+        (code(&double, &[&file]), code(&double, &["3", "3"])),
+        (1, 0)
+    );
+    let refusing = Double::start(Script::refusing(tonic::Code::NotFound, "no such version"));
+    assert_eq!(code(&refusing, &["9"]), 2);
 }

@@ -15,6 +15,7 @@ mod double;
 mod edit;
 mod events;
 mod explain;
+mod help;
 mod local;
 mod pki;
 mod reach;

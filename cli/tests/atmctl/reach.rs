@@ -34,7 +34,7 @@ fn reports_a_refused_connection() {
         assert_eq!(
             outcome.stderr,
             format!(
-                "error: cannot reach {endpoint}: Connection refused (os error 111) \
+                "error: cannot reach {endpoint}: connection refused \
                  (is atmd running there? --endpoint names another ATM)\n"
             )
         );
@@ -158,7 +158,7 @@ fn endpoints_are_tried_in_order_until_one_answers() {
         [gone, leaderless.address, answering.address, further.address].map(|at| at.to_string());
     let [gone, no_leader, responses, _] = &endpoints;
     let expected = format!(
-        "no answer from {gone}: Connection refused (os error 111); trying {no_leader}\n\
+        "no answer from {gone}: connection refused; trying {no_leader}\n\
          no answer from {no_leader}: no leader; trying {responses}\n"
     );
 

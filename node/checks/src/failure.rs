@@ -1,13 +1,13 @@
 //! The error of a failed health check: the step, the expected result, and the actual result.
 
 use std::borrow::Cow;
-use std::io;
 use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::connection::{BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
+use crate::connection::{BYTES_MAX, CONNECT, LINE_BYTES_MAX, LINES_MAX};
 use crate::options::Options;
 use crate::text::quoted;
 
@@ -42,10 +42,21 @@ impl Step {
 
 /// A failed health check. Displays as one line of printable ASCII, except for any OS error text.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: expected {}: {cause}", step.name, step.expected)]
 pub struct CheckFailure {
     pub step: Step,
     pub cause: Cause,
+}
+
+impl fmt::Display for CheckFailure {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { step, cause } = self;
+        match cause {
+            // These causes say themselves that there was no connection.
+            Cause::Io(_) if *step == CONNECT => write!(out, "{cause}"),
+            Cause::TimedOut(_) if *step == CONNECT => write!(out, "connection {cause}"),
+            _ => write!(out, "{}: expected {}: {cause}", step.name, step.expected),
+        }
+    }
 }
 
 impl CheckFailure {
@@ -201,7 +212,7 @@ pub enum Cause {
     /// The server closed the connection. Holds any incomplete line or message that it had sent.
     #[error("the server closed the connection{}", after(.0))]
     Closed(Vec<u8>),
-    #[error(transparent)]
+    #[error("{}", without_errno(.0))]
     Io(io::Error),
     /// The TLS handshake failed.
     #[error("{0}")]
@@ -225,6 +236,11 @@ pub enum Cause {
     /// This host could not run the check. The server is not at fault.
     #[error("{0}")]
     Local(String),
+}
+
+fn without_errno(error: &io::Error) -> String {
+    let errno = error.raw_os_error().map(nix::errno::Errno::from_raw);
+    errno.map_or_else(|| error.to_string(), |it| it.desc().to_lowercase())
 }
 
 fn after(partial: &[u8]) -> String {
@@ -318,6 +334,7 @@ mod tests {
         assert!(failed(Errno::CONNREFUSED).was_answered());
         assert!(!failed(Errno::NETUNREACH).was_answered());
         let silence = connect.failed(Cause::TimedOut(Duration::from_secs(1)));
+        assert_eq!(silence.to_string(), "connection timed out after 1s");
         assert!(!silence.was_answered());
     }
 

@@ -105,10 +105,12 @@ pub(super) async fn await_linearizable(node: &Node) -> Result<bool, Status> {
     match tokio::time::timeout(READ_TIMEOUT, confirmed).await {
         Ok(Ok(_)) => Ok(true),
         Ok(Err(_)) => Err(errors::try_again(
-            "no majority of the ATMs confirms this one as their leader; with `local` it says what it has applied",
+            "no majority of the ATMs confirms this one as their leader; `atmctl config show \
+             --local` says what it has applied",
         )),
         Err(_) => Err(errors::try_again(format!(
-            "no majority of the ATMs answered within {READ_TIMEOUT:?}; with `local` this one says what it has applied"
+            "no majority of the ATMs answered within {READ_TIMEOUT:?}; `atmctl config show \
+             --local` says what this one has applied"
         ))),
     }
 }

@@ -541,11 +541,11 @@ fn summary(problems: &[Problem], context: Option<String>) -> String {
         // Every ATM reports what its checks find on a server, such as an expired certificate.
         let mut seen = BTreeSet::new();
         let same = Vec::from_iter(same.iter().filter(|it| seen.insert(&it.text)));
-        let texts = same.iter().take(SPELLED_OUT_MAX);
+        // "1 more like that" would be as long as what it hides.
+        let hidden = Some(same.len().saturating_sub(SPELLED_OUT_MAX)).filter(|it| *it > 1);
+        let texts = same.iter().take(same.len() - hidden.unwrap_or(0));
         parts.extend(texts.map(|problem| problem.text.clone()));
-        if same.len() > SPELLED_OUT_MAX {
-            parts.push(format!("{} more like that", same.len() - SPELLED_OUT_MAX));
-        }
+        parts.extend(hidden.map(|it| format!("{it} more like that")));
     }
     parts.extend(context);
     parts.join("; ")

@@ -486,6 +486,17 @@ fn the_summary_stays_short_when_many_servers_fail() {
     );
 }
 
+#[test]
+fn the_summary_hides_no_single_problem() {
+    let summary = expect(Level::Warning, &[Kind::ServerDown; 3], |status| {
+        status.servers = (0..3).map(server).collect();
+        for server in &mut status.servers {
+            server.services[0].healthy = false;
+        }
+    });
+    assert!(summary.contains("web on serv2 is down"), "{summary}");
+}
+
 /// <https://github.com/metallb/metallb/issues/485>
 #[test]
 fn every_atm_that_may_serve_needs_its_bgp_session() {

@@ -362,7 +362,7 @@ mod tests {
             .check(&farm.specs[0], &mut farm.histories[0])
             .await;
         let why = outcome.unwrap_err().reason().to_string();
-        assert!(why.starts_with(&format!("{name}: connect: ")), "{why}");
+        assert_eq!(why, format!("{name}: connection refused"));
         assert_eq!(farm.round().await, [false, true]);
         drop(two);
         assert_eq!(farm.round().await, [false, true]);

@@ -93,7 +93,7 @@ mod tests {
         });
         let (checks, mut history) = (without_vips(), History::default());
         assert_eq!(checks.check(&spec, &mut history).await, Ok(None));
-        let name = format!("tcp:{}: connect: ", port(&added));
+        let name = format!("tcp:{}: connection refused", port(&added));
         drop(added);
         let outcome = checks.check(&spec, &mut history).await;
         assert!(

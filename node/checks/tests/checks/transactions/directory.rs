@@ -201,10 +201,7 @@ async fn a_closed_udp_port_is_known_at_once() {
     drop(socket);
     let target = target((address, port), Transport::Udp);
     let failure = check_error(BuiltInCheck::Dns, &target, &Options::default()).await;
-    assert!(
-        failure.ends_with("Connection refused (os error 111)"),
-        "{failure}"
-    );
+    assert!(failure.ends_with("connection refused"), "{failure}");
     let options = with_tls(Tls::Implicit);
     let failure = check_error(BuiltInCheck::Dns, &target, &options).await;
     assert!(failure.contains("use tcp"), "{failure}");

@@ -131,10 +131,7 @@ async fn nobody_there() {
         )
         .await
         .unwrap_err();
-        assert_eq!(
-            failure.to_string(),
-            "connect: expected a TCP connection: Connection refused (os error 111)"
-        );
+        assert_eq!(failure.to_string(), "connection refused");
     }
 }
 

@@ -35,7 +35,7 @@ async fn a_service_that_never_replies_fails_only_if_its_port_is_closed() {
     judge(
         "closed",
         &closed,
-        Some("connect: expected an open UDP port: Connection refused"),
+        Some("connect: expected an open UDP port: connection refused"),
     );
 }
 
