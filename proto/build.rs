@@ -1,5 +1,7 @@
 //! Compiles the `.proto` files with protox, so the build needs no `protoc`.
 
+mod openapi;
+
 use std::error::Error;
 use std::path::Path;
 use std::{env, fs};
@@ -53,7 +55,20 @@ fn main() -> Result<(), Box<dyn Error>> {
         builder = builder.field_attribute(unspecified, r#"#[serde(rename = "unknown")]"#);
     }
     builder.compile_fds(files)?;
+    write_openapi()?;
     list_json_methods(&admin)
+}
+
+fn write_openapi() -> Result<(), Box<dyn Error>> {
+    let mut compiler = protox::Compiler::new(["."])?;
+    compiler
+        .include_source_info(true)
+        .open_file("atm/admin/v1/admin.proto")?;
+    let service = compiler.descriptor_pool().services().next();
+    let service = service.ok_or("admin.proto has no service")?;
+    let document = openapi::document(&service, &env::var("CARGO_PKG_VERSION")?);
+    let path = Path::new(&env::var("OUT_DIR")?).join("openapi.json");
+    Ok(fs::write(path, format!("{document}\n"))?)
 }
 
 /// Writes the table from which `atmd` serves every method as JSON (ADR-0039).

@@ -136,3 +136,26 @@ impl GetStatusResponse {
         Ok(busy)
     }
 }
+
+impl crate::admin::v1::GetStatusResponse {
+    /// Counts `server` in `leaving` for each service whose new connections it takes. Returns a
+    /// service, as `NAME at VIP`, that would then have no server left. The status must list members.
+    pub fn count_leaving(
+        &self,
+        server: &str,
+        leaving: &mut std::collections::BTreeMap<String, u32>,
+    ) -> Option<String> {
+        let services = self.virtual_hosts.iter().flat_map(|host| &host.services);
+        let mut served = services.filter(|service| {
+            let mut members = service.members.iter();
+            members.any(|it| it.server == server && it.accepting)
+        });
+        served.find_map(|service| {
+            let place = format!("{} at {}", service.name, service.vip);
+            let lost = leaving.entry(place.clone()).or_insert(0);
+            *lost += 1;
+            let is_last = *lost >= service.servers_accepting + service.backups_waiting;
+            (is_last && service.fallback.is_empty()).then_some(place)
+        })
+    }
+}

@@ -42,6 +42,9 @@ pub mod admin {
     /// The descriptor set of `admin.proto`, for gRPC server reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admin");
 
+    /// The OpenAPI document of the API's JSON form.
+    pub const OPENAPI: &str = include_str!(concat!(env!("OUT_DIR"), "/openapi.json"));
+
     pub use crate::json::JsonMethod;
 
     /// Every method of the Admin service, in the order of `admin.proto`.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use conf::parse_word;
 
 use super::Comment;
 
@@ -46,13 +47,4 @@ pub(crate) struct NewServer {
     /// With nat: the port on which the server listens
     #[arg(long, value_name = "PORT")]
     pub(crate) port: Option<u16>,
-}
-
-/// Accepts only text that stays one word of a configuration file.
-fn parse_word(text: &str) -> Result<String, String> {
-    let is_plain = |character: char| character.is_ascii_graphic() && !"#\"".contains(character);
-    if text.is_empty() || !text.chars().all(is_plain) {
-        return Err("must be one word, without spaces, quotes or #".to_owned());
-    }
-    Ok(text.to_owned())
 }

@@ -250,6 +250,8 @@ impl AdminService for Service {
 
     unused! {
         reload_config(ReloadConfigRequest) -> ReloadConfigResponse: "only atmd calls this";
+        add_server(AddServerRequest) -> AddServerResponse: "atmctl edits the text itself";
+        remove_server(RemoveServerRequest) -> RemoveServerResponse: "atmctl edits the text itself";
         preview_config(PreviewConfigRequest) -> PreviewConfigResponse: "a lab tests this";
         change_own_server(ChangeOwnServerRequest) -> ChangeOwnServerResponse: "a lab tests this";
         start_drill(StartDrillRequest) -> StartDrillResponse: "a lab tests this";

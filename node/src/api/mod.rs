@@ -33,6 +33,7 @@ mod reload;
 pub(crate) mod renumbering;
 mod report;
 mod rotation;
+mod servers;
 mod service;
 mod shared_lists;
 mod spares;
@@ -84,7 +85,7 @@ pub(crate) struct Api {
     admin_state_turn: Mutex<()>,
     /// Serializes changes of blocks, because each rewrites the bans that it has read.
     block_turn: Mutex<()>,
-    /// Serializes host admissions, so that their configuration changes do not conflict.
+    /// Serializes the edits that add or remove a host, so that they do not conflict.
     admission_turn: Mutex<()>,
     /// Held from the checks of a drill until its end.
     drill_turn: Arc<Mutex<()>>,

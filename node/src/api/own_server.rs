@@ -3,8 +3,6 @@
 //! Invariant: a server cannot undo `disable`, change a weight, or take the last server from a
 //! service.
 
-use std::collections::BTreeSet;
-
 use futures_util::TryStreamExt;
 use model::health::{HOST, Mode, OverrideKey};
 use model::server::Names;
@@ -15,7 +13,7 @@ use proto::admin::v1::set_server_state_request::Action as StateAction;
 use tonic::Status;
 use trust::Role;
 
-use super::{Api, admin_state, config, errors, shared_lists};
+use super::{Api, admin_state, config, errors, servers, shared_lists};
 use crate::cluster::rpc::access;
 use crate::host::Caller;
 
@@ -103,23 +101,8 @@ fn own_lines(api: &Api) -> Result<Vec<String>, Status> {
 /// Applies the current version without the line `name`. A line in the other IP version only stays
 /// drained, because no certificate covers it.
 async fn remove(api: &Api, name: &str) -> Result<(), Status> {
-    let (state, _) = api.node.state_machine.state();
-    if state.confirmed_commit().is_some() {
-        let why = "the version in force awaits `atmctl config confirm`";
-        return Err(Status::failed_precondition(why));
-    }
-    let number = state.config_number();
-    let version = state.versions().get(&number);
-    let document = version.and_then(|it| conf::Document::parse(&it.source, it.hosts.clone()));
-    let document = document.ok_or_else(|| Status::internal("the version cannot be edited"))?;
-    let source = document.remove(&BTreeSet::from([name]));
-    let request = v1::ApplyConfigRequest {
-        source: source.map_err(Status::failed_precondition)?,
-        expected_version: number.0,
-        from_version: number.0,
-        comment: format!("remove server {name}"),
-        ..Default::default()
-    };
+    let (document, change) = servers::edit(api, 0)?;
+    let request = servers::without(&document, name, change)?;
     // The errors of a configuration quote its lines, which a server may not read.
     let applied = config::apply_config(api, request).await;
     let is_invalid = |status: &Status| status.code() == tonic::Code::InvalidArgument;

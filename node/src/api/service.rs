@@ -17,7 +17,7 @@ use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, drill,
     errors, events, explain, find_active, keys, lists, own_server, parts, report, rotation,
-    shared_lists, tokens, trace, traffic,
+    servers, shared_lists, tokens, trace, traffic,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -207,6 +207,26 @@ impl admin_service_server::AdminService for AdminService {
         let request =
             Request::from_parts(metadata, extensions, v1::PreviewConfigRequest { change });
         relay::at_leader(&api.node, request, remote!(preview_config), here).await
+    }
+
+    async fn add_server(
+        &self,
+        request: Request<v1::AddServerRequest>,
+    ) -> Result<Response<v1::AddServerResponse>, Status> {
+        let api = self.api()?;
+        let audit = Audit::begin("AddServer", &request);
+        let here = |message| servers::add(api, message);
+        audit.end(relay::at_leader(&api.node, request, remote!(add_server), here).await)
+    }
+
+    async fn remove_server(
+        &self,
+        request: Request<v1::RemoveServerRequest>,
+    ) -> Result<Response<v1::RemoveServerResponse>, Status> {
+        let api = self.api()?;
+        let audit = Audit::begin("RemoveServer", &request);
+        let here = |message| servers::remove(api, message);
+        audit.end(relay::at_leader(&api.node, request, remote!(remove_server), here).await)
     }
 
     async fn reload_config(

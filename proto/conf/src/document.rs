@@ -13,8 +13,8 @@ use super::types::{AddServer, Config, Offer, Server, ServerPool};
 /// Maximum number of names to list in an error message.
 const NAMES_MAX: usize = 10;
 
-/// A server to add. Each string must be a single token. Omitted settings are copied from `like`,
-/// which defaults to the pool's last regular server.
+/// A server to add. Each string must pass [`parse_word`]. Omitted settings are copied from
+/// `like`, which defaults to the pool's last regular server.
 #[derive(Debug, Default)]
 pub struct NewServer {
     pub name: String,
@@ -28,6 +28,18 @@ pub struct NewServer {
     pub weight: Option<u16>,
     pub method: Option<String>,
     pub port: Option<u16>,
+}
+
+/// Accepts only text that stays one word of a configuration file.
+///
+/// # Errors
+/// Says what a word may contain.
+pub fn parse_word(text: &str) -> Result<String, String> {
+    let is_plain = |character: char| character.is_ascii_graphic() && !"#\"".contains(character);
+    if text.is_empty() || !text.chars().all(is_plain) {
+        return Err("must be one word, without spaces, quotes or #".to_owned());
+    }
+    Ok(text.to_owned())
 }
 
 /// A configuration version, with the location of each item in its source text.

@@ -60,7 +60,7 @@ pub use check::{CheckedFile, check, check_bytes};
 pub use code::Code;
 pub use decode::decode;
 pub use diagnostic::{Diagnostic, Finding, Related, Severity};
-pub use document::{Document, NewServer, some_of};
+pub use document::{Document, NewServer, parse_word, some_of};
 pub use event_kind::EventKind;
 pub use former_defaults::keep_former_defaults;
 pub use interfaces::check_interfaces;

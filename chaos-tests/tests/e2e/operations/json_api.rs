@@ -36,7 +36,7 @@ fn the_curl_examples_of_the_documentation_work() {
     let section = page.split("\n## ").find(|it| it.starts_with("curl\n"));
     let blocks = section.unwrap().split("```sh\n").skip(1);
     let blocks: Vec<_> = blocks.map(|it| it.split_once("```").unwrap().0).collect();
-    let [status, drain, follow, token] = blocks[..] else {
+    let [status, drain, add_and_remove, follow, token] = blocks[..] else {
         panic!("{blocks:?}");
     };
     let status: Value = serde_json::from_str(&cluster.expect(status, r#""atms""#)).unwrap();
@@ -47,6 +47,93 @@ fn the_curl_examples_of_the_documentation_work() {
     cluster.expect(audit, r#"request="SetServerState" arguments={""#);
     cluster.expect(&format!("timeout 2 {follow}"), "by alice (operator)");
     cluster.expect(token, "EndServers");
+    let before = cluster.run_script("atm1", "atmctl config show 2>/dev/null");
+    let output = cluster.run_script("atm1", add_and_remove);
+    let results = output.lines().map(serde_json::from_str::<Value>);
+    let versions = results.map(|it| it.expect(&output)["result"]["version"].as_u64());
+    assert_eq!(Vec::from_iter(versions), [Some(2), Some(3)], "{output}");
+    cluster.expect("atmctl config show --version 2", "Server serv3 10.1.0.13");
+    let after = cluster.run_script("atm1", "atmctl config show 2>/dev/null");
+    assert_eq!(after, before);
+    for (method, body, refusal) in [
+        ("AddServer", r#"{"name": "a\nEndServers"}"#, "one word"),
+        (
+            "AddServer",
+            r#"{"name": "a", "expected_version": 1}"#,
+            "409",
+        ),
+        ("AddServer", r#"{"name": "serv1"}"#, "FAILED_PRECONDITION"),
+        ("RemoveServer", r#"{"server": "serv3"}"#, "404"),
+        ("RemoveServer", r#"{"server": "serv2"}"#, "no server would"),
+    ] {
+        cluster.expect(&curl("ada", method, &format!("--json '{body}'")), refusal);
+    }
+}
+
+/// Returns whether `value` has exactly the fields and types of `schema`.
+fn conforms(document: &Value, schema: &Value, value: &Value) -> bool {
+    let fits = |schema, value| conforms(document, schema, value);
+    if let Some(reference) = schema["$ref"].as_str() {
+        return fits(document.pointer(&reference[1..]).unwrap(), value);
+    }
+    if let Some(choices) = schema["oneOf"].as_array() {
+        return choices.iter().filter(|it| fits(it, value)).count() == 1;
+    }
+    match (schema["type"].as_str().unwrap(), value) {
+        ("object", Value::Object(fields)) => match schema["properties"].as_object() {
+            Some(known) => {
+                known.len() == fields.len()
+                    && (known.iter())
+                        .all(|(name, it)| fields.get(name).is_some_and(|v| fits(it, v)))
+            }
+            None => (fields.values()).all(|it| fits(&schema["additionalProperties"], it)),
+        },
+        ("array", Value::Array(items)) => items.iter().all(|it| fits(&schema["items"], it)),
+        ("string", Value::String(_)) => {
+            (schema["enum"].as_array()).is_none_or(|it| it.contains(value))
+        }
+        ("integer", number) => number.is_u64(),
+        ("number", Value::Number(_)) | ("boolean", Value::Bool(_)) | ("null", Value::Null) => true,
+        _ => false,
+    }
+}
+
+#[test]
+fn the_openapi_document_describes_what_each_reading_call_returns() {
+    let Some(cluster) = start() else { return };
+    let _lines = cluster.flowing_lines(2);
+    let read = |script: &str| {
+        let text = cluster.run_script("atm1", &format!("{script} 2>/dev/null"));
+        let lines = text.lines().filter(|it| it.starts_with('{'));
+        Vec::from_iter(lines.map(|it| serde_json::from_str::<Value>(it).unwrap()))
+    };
+    let document = read("curl -sk https://10.1.0.1:910/openapi.json").remove(0);
+    assert_eq!(
+        document["paths"].as_object().unwrap().len(),
+        JSON_METHODS.len()
+    );
+    let mut results = 0;
+    for method in JSON_METHODS.iter().filter(|it| it.is_read_only) {
+        let options = match method.name {
+            "Trace" => r#"-N -m 1 --json '{"vip": "10.1.0.100"}'"#,
+            "GetStatus" => r#"--json '{"members_max": 100}'"#,
+            "ExplainServer" => r#"--json '{"server": "serv1"}'"#,
+            _ => "",
+        };
+        let operation = &document["paths"][format!("/api/v1/{}", method.name)]["post"];
+        assert!(operation["description"].is_string(), "{}", method.name);
+        for line in read(&curl("ada", method.name, options)) {
+            let is_error = line.get("violations").is_some();
+            let response = &operation["responses"][if is_error { "default" } else { "200" }];
+            let body = response["content"].as_object().unwrap().values().next();
+            assert!(
+                conforms(&document, &body.unwrap()["schema"], &line),
+                "{line}"
+            );
+            results += usize::from(!is_error);
+        }
+    }
+    assert!(results >= 10, "{results}");
 }
 
 #[test]

@@ -128,23 +128,12 @@ async fn keep_last_server(global: &Global, names: &BTreeSet<&str>) -> Result<(),
             members_max: proto::MEMBERS_MAX,
             select: (*name).to_owned(),
         };
-        let hosts = status::request(global, &wanted).await?.virtual_hosts;
-        for service in hosts.into_iter().flat_map(|host| host.services) {
-            let mut members = service.members.iter();
-            if !members.any(|it| it.server == *name && it.accepting) {
-                continue;
-            }
-            let place = format!("{} at {}", service.name, service.vip);
-            let lost = leaving.entry(place.clone()).or_insert(0);
-            *lost += 1;
-            if *lost >= service.servers_accepting + service.backups_waiting
-                && service.fallback.is_empty()
-            {
-                return Err(CliError::Refused(format!(
-                    "no server would be left to take new connections of {place}: add or enable \
-                     another one first, or use --force"
-                )));
-            }
+        let status = status::request(global, &wanted).await?;
+        if let Some(place) = status.count_leaving(name, &mut leaving) {
+            return Err(CliError::Refused(format!(
+                "no server would be left to take new connections of {place}: add or enable \
+                 another one first, or use --force"
+            )));
         }
     }
     Ok(())

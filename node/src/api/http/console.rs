@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use hyper::http::uri::Authority;
 use hyper::{Method, StatusCode, header};
+use proto::admin::OPENAPI;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::net::TcpStream;
@@ -228,10 +229,10 @@ impl Web {
 }
 
 fn file(path: &str) -> Option<HttpResponse> {
-    let wanted = if path == "/" {
-        "index.html"
-    } else {
-        path.strip_prefix('/')?
+    let wanted = match path.strip_prefix('/')? {
+        "" => "index.html",
+        "openapi.json" => return Some(server::response(StatusCode::OK, JSON, OPENAPI)),
+        name => name,
     };
     let (name, text) = FILES.iter().find(|(name, _)| *name == wanted)?;
     let kind = match name.rsplit('.').next() {

@@ -426,6 +426,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
                 }
                 (_, "ReloadConfig" | "RotateAuthority" | "StartDrill") => &PEOPLE[2..],
                 (_, "AdmitHost" | "CreateToken" | "ListTokens" | "RevokeToken") => &PEOPLE[2..],
+                (_, "AddServer" | "RemoveServer") => &PEOPLE[2..],
                 (_, "GetPart" | "OpenConsole") => {
                     &[Role::Part, Role::Viewer, Role::Operator, Role::Admin]
                 }

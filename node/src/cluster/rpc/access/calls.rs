@@ -44,6 +44,7 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
         "atm.admin.v1.AdminService",
         Role::Admin,
         &[
+            "AddServer",
             "AdmitHost",
             "ApplyConfig",
             "ChangePart",
@@ -53,6 +54,7 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
             "GetReport",
             "ListTokens",
             "ReloadConfig",
+            "RemoveServer",
             "RevokeKey",
             "RevokeToken",
             "RotateAuthority",
