@@ -51,6 +51,13 @@ fn a_note_overrides_its_record_after_a_pair_has_regained_its_quorum() {
     assert!(all[0]["alone_ms"].as_u64() > Some(0), "{all:?}");
 }
 
+/// A full disk keeps an ATM of three from storing its successor's epoch. Then it goes alone.
+#[test]
+fn a_lone_atm_repeats_no_epoch_of_a_majority() {
+    let all = summaries("run --seed 678 --ms 20000");
+    assert!(all[0]["overlap_ms"].as_u64() > Some(0), "{all:?}");
+}
+
 /// The connection for the notes is still stuck when the quorum returns, with a new epoch.
 #[test]
 fn a_pair_forwards_without_a_gap_after_a_short_partition() {

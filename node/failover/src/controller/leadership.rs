@@ -323,16 +323,16 @@ impl Leadership {
     }
 }
 
-/// Returns the epoch to propose. A sole voter uses only the epochs of its own position, because the
-/// learner may miss commits and take over via the tie-breaker (ADR-0031, rule 9).
+/// Returns the epoch to propose. If a member may miss its commit and take over via the tie-breaker,
+/// that is one of this ATM's own position (ADR-0031, rule 9).
 fn reserve_epoch(cx: &mut Context<'_>) -> Epoch {
     let members = cx.seen.members;
-    let mut voters = (0..).zip(members).filter(|(_, it)| it.is_voter);
-    let (position, count) = match (voters.next(), voters.next()) {
-        (Some((position, _)), None) if cx.seen.link.is_some_and(|link| link.has_peer) => {
-            (position, members.len() as u64)
+    let needs_all = members.len() == 2 && members.iter().all(|it| it.is_voter);
+    let (position, count) = match members.iter().position(|it| it.id == cx.settings.me) {
+        Some(at) if !needs_all && cx.seen.link.is_some_and(|link| link.has_peer) => {
+            (at as u64, members.len() as u64)
         }
-        _ => (0, 1),
+        Some(_) | None => (0, 1),
     };
     cx.reserve_epoch(false, position, count)
 }
