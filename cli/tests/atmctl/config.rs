@@ -340,6 +340,6 @@ fn a_file_is_compared_with_the_version_in_force() {
         (code(&double, &[&file]), code(&double, &["3", "3"])),
         (1, 0)
     );
-    let refusing = Double::start(Script::refusing(tonic::Code::NotFound, "no such version"));
+    let refusing = Double::start(Script::refusing(Code::NotFound, "no such version"));
     assert_eq!(code(&refusing, &["9"]), 2);
 }

@@ -50,10 +50,10 @@ pub struct CheckFailure {
 impl fmt::Display for CheckFailure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { step, cause } = self;
-        match cause {
+        match (*step == CONNECT, cause) {
             // These causes say themselves that there was no connection.
-            Cause::Io(_) if *step == CONNECT => write!(out, "{cause}"),
-            Cause::TimedOut(_) if *step == CONNECT => write!(out, "connection {cause}"),
+            (true, Cause::Io(_)) => write!(out, "{cause}"),
+            (true, Cause::TimedOut(_)) => write!(out, "connection {cause}"),
             _ => write!(out, "{}: expected {}: {cause}", step.name, step.expected),
         }
     }

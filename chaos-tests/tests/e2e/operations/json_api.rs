@@ -52,7 +52,7 @@ fn the_curl_examples_of_the_documentation_work() {
     let results = output.lines().map(serde_json::from_str::<Value>);
     let versions = results.map(|it| it.expect(&output)["result"]["version"].as_u64());
     assert_eq!(Vec::from_iter(versions), [Some(2), Some(3)], "{output}");
-    cluster.expect("atmctl config show --version 2", "Server serv3 10.1.0.13");
+    cluster.expect("atmctl config show --version 2", "AddServer 10.1.0.13");
     let after = cluster.run_script("atm1", "atmctl config show 2>/dev/null");
     assert_eq!(after, before);
     for (method, body, refusal) in [
