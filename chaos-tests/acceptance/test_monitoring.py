@@ -472,6 +472,23 @@ class Rules(unittest.TestCase):
                                  for scrape, count in [(1, 0), (20, 0), (50, 1)]],
         })
 
+    def test_many_resets_and_dropped_lines_are_warnings(self):
+        labels = 'job="atm",service="db",server="%s"'
+        values = {'atm_connection_log_lines_total{job="atm",result="dropped"}': "0x100 5x50"}
+        for server, opened, resets in [("bad", 10, 2), ("good", 100, 2), ("idle", 0, 0)]:
+            own = labels % server
+            values[f"atm_service_opened_total{{{own}}}"] = f"0+{opened}x150"
+            values[f'atm_service_resets_total{{{own},by="server"}}'] = f"0+{resets}x150"
+        firing = ["AtmConnectionLogDrops", "AtmServerResets"]
+        promtool({
+            "input_series": [{"series": name, "values": row} for name, row in values.items()],
+            "promql_expr_test": [{
+                "expr": 'count by (alertname, server) (ALERTS{alertstate="firing"})',
+                "eval_time": "12m",
+                "exp_samples": [{"labels": f'{{alertname="{name}"{more}}}', "value": 1}
+                                for name, more in zip(firing, ["", ',server="bad"'])]}],
+        })
+
     def test_each_alert_has_a_runbook_a_scene_and_a_row_on_the_page(self):
         rules = {rule.split()[0]: rule for rule in RULES.read_text().split("- alert:")[1:]}
         page = (ROOT / "docs" / PAGE).read_text()

@@ -18,6 +18,7 @@ use dataplane_replay::OwnAddress;
 use model::{BadPrefix, Prefix};
 use trust::Role;
 
+use crate::commands::connections::ConnectionsArgs;
 use crate::commands::drill::DrillArgs;
 use crate::commands::parts::PartCommand;
 use crate::commands::setup::{InitArgs, JoinArgs, TokenCommand};
@@ -122,17 +123,8 @@ pub(crate) enum CliCommand {
         #[arg(long = "for", value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration, allow_hyphen_values = true)]
         time: Duration,
     },
-    /// List connections with their servers and states
-    Connections {
-        #[command(flatten)]
-        filter: ListFilter,
-        /// Only connections in these states, separated by commas
-        #[arg(long = "state", value_name = "STATE", value_delimiter = ',', value_parser = proto::CONNECTION_STATES, conflicts_with = "local")]
-        states: Vec<String>,
-        /// Read this ATM's own replica, which may be stale
-        #[arg(long)]
-        local: bool,
-    },
+    /// List connections with their servers and states, or follow the connection log
+    Connections(ConnectionsArgs),
     /// Switch over to another ATM; balanced connections stay open
     #[command(alias = "failover")]
     Switchover {
@@ -153,7 +145,7 @@ pub(crate) enum CliCommand {
     /// Add, remove, drain, enable, inspect or set up servers
     #[command(subcommand)]
     Server(ServerCommand),
-    /// Block and unblock clients, and manage sticky clients
+    /// Find, block and unblock clients, and manage sticky clients
     #[command(subcommand)]
     Client(ClientCommand),
     /// Check, show, edit, apply and roll back configurations
@@ -423,6 +415,12 @@ pub(crate) enum ClientCommand {
     },
     /// List blocked clients
     Blocked,
+    /// List the clients with the most connections and the most refusals
+    Top {
+        /// How many of each, at most 1000
+        #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
+        limit: u32,
+    },
     /// List sticky clients and their servers
     Sticky(ListFilter),
     /// Unbind sticky clients, so that their next connections are scheduled again

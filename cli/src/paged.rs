@@ -105,6 +105,11 @@ impl<P: Page> Paged<P> {
         })
     }
 
+    /// Returns the entries that will be printed first.
+    pub(crate) fn first(&self) -> &[P::Entry] {
+        &self.batch
+    }
+
     /// Returns the latest page, without its entries.
     pub(crate) fn last(&self) -> &P {
         &self.pages.last

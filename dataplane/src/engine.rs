@@ -18,8 +18,8 @@ use std::time::Duration;
 use dataplane_bpf::{FloatingTraffic, Kernel};
 use dataplane_core::{
     AwaitingFirewall, Conflict, Counters, DatagramKey, EchoVoter, Event, ForeignCluster, Forwarder,
-    ForwardingTable, Frame, Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms,
-    Outlier, Rank, Replacement, ServerSockets,
+    ForwardingTable, Frame, Hop, IfaceId, Interface, LinkReplies, Load, LogLines, Loss, MacAddr,
+    OtherAtms, Outlier, Rank, Replacement, ServerSockets,
 };
 pub(crate) use fast_path::Reports;
 use model::Instant;
@@ -95,6 +95,7 @@ pub(crate) enum EngineRequest {
     Relinquish(oneshot::Sender<Handover>),
     Snapshot(oneshot::Sender<EngineSnapshot>),
     Read(ReadFn),
+    TakeLog(oneshot::Sender<LogLines>),
     Trace(TraceSender, oneshot::Sender<Result<(), TraceError>>),
     Shutdown,
 }
@@ -128,6 +129,7 @@ impl EngineRequest {
             | Self::TakeHandover(_)
             | Self::Snapshot(_)
             | Self::Read(_)
+            | Self::TakeLog(_)
             | Self::Shutdown => false,
         }
     }
@@ -673,6 +675,10 @@ impl Engine {
                 EngineRequest::Read(read) => {
                     self.replay_reports(now);
                     read(&self.forwarder, now);
+                }
+                EngineRequest::TakeLog(wanted) => {
+                    self.replay_reports(now);
+                    let _gone = wanted.send(self.forwarder.take_log());
                 }
                 EngineRequest::Trace(trace, begun) => {
                     // A failed send needs no cleanup: the caller has also dropped its end of the

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use dataplane_core::{
     AwaitingFirewall, DatagramKey, EchoVoter, FiveTuple, Forwarder, ForwardingTable, HashSeed, Hop,
-    IfaceId, Interface, Limits, LinkReplies, OtherAtms, Progress, Rank, Replacement, ServerSockets,
+    IfaceId, Interface, Limits, LinkReplies, LogLines, OtherAtms, Progress, Rank, Replacement,
+    ServerSockets,
 };
 use model::Instant;
 use model::command::Control;
@@ -615,6 +616,11 @@ impl Handle {
     /// Copies the engine's counters and table sizes between two batches.
     pub async fn snapshot(&self) -> Result<EngineSnapshot, Gone> {
         self.request(EngineRequest::Snapshot).await
+    }
+
+    /// See [`Forwarder::take_log`].
+    pub async fn take_log(&self) -> Result<LogLines, Gone> {
+        self.request(EngineRequest::TakeLog).await
     }
 
     /// Runs `inspect` on the engine's thread between two batches. Forwarding pauses meanwhile.

@@ -55,6 +55,8 @@ pub struct Settings {
     pub peer_listen: SocketAddr,
     /// The listen address for /metrics, /livez and /readyz.
     pub metrics_listen: Listen,
+    /// Whether the metrics have series for each server.
+    pub metrics_by_server: bool,
     /// The listen address for the web console and the JSON API.
     pub console_listen: Listen,
     /// A PEM file with the operator's certificate for the console, followed by its chain.
@@ -91,6 +93,8 @@ pub struct Settings {
     /// The log filter, in the syntax of tracing's `EnvFilter`.
     pub log: String,
     pub log_format: LogFormat,
+    /// Where the connections of services with `log=` are written.
+    pub connection_log: LogDestination,
     /// The session for addresses with `announce=bgp`.
     pub bgp: BgpSettings,
 }
@@ -110,6 +114,7 @@ impl Default for Settings {
             firewall: FirewallMode::Apply,
             peer_listen: (Ipv6Addr::UNSPECIFIED, 7410).into(),
             metrics_listen: Listen::Usual,
+            metrics_by_server: true,
             console_listen: Listen::Usual,
             console_certificate: None,
             console_key: None,
@@ -125,6 +130,7 @@ impl Default for Settings {
             lock_memory: false,
             log: "info,openraft=error,h2=error".into(),
             log_format: LogFormat::Text,
+            connection_log: LogDestination::File("/var/log/atmd/connections.log".into()),
             bgp: BgpSettings::default(),
         }
     }
@@ -293,6 +299,29 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line.
     Json,
+}
+
+/// The values of the setting `connection_log`.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+#[serde(try_from = "String")]
+pub enum LogDestination {
+    File(PathBuf),
+    Journal,
+    /// Only the API streams the log.
+    Off,
+}
+
+impl TryFrom<String> for LogDestination {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        match text.as_str() {
+            "journal" => Ok(Self::Journal),
+            "off" => Ok(Self::Off),
+            path if path.starts_with('/') => Ok(Self::File(text.into())),
+            _ => Err(r#"write an absolute path, "journal" or "off""#),
+        }
+    }
 }
 
 /// Deserializes a list of strings and parses each as a `T`.

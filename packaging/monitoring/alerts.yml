@@ -111,3 +111,23 @@ groups:
         annotations:
           summary: A notification of {{ $labels.instance }} was not delivered.
           runbook: Run `journalctl -u atmd -g Notify` there to see the program's output.
+
+      # Health checks miss a server that aborts only some requests. One that closes every
+      # connection with a reset, as some do by design, needs a silence.
+      - alert: AtmServerResets
+        expr: >
+          sum by (job, service, server) (increase(atm_service_resets_total{by="server"}[5m])) > 10
+          > on (job, service, server)
+          sum by (job, service, server) (increase(atm_service_opened_total[5m])) / 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} resets over 10 % of the connections of {{ $labels.service }}."
+          runbook: Read that server's log, and drain it meanwhile.
+
+      - alert: AtmConnectionLogDrops
+        expr: increase(atm_connection_log_lines_total{result="dropped"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The connection log of {{ $labels.instance }} lacks lines.
+          runbook: Give the log a faster disk, or log a sample with `log=1/10`.

@@ -13,7 +13,7 @@ Packager: The ATM maintainers <maintainers@atm.invalid>
 Requires: iproute nftables procps-ng
 Requires(post): coreutils shadow-utils
 Requires(preun): grep iproute nftables procps-ng
-Recommends: ca-certificates dbus
+Recommends: ca-certificates dbus logrotate
 Suggests: curl jq
 
 %description

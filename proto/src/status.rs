@@ -124,6 +124,8 @@ impl crate::admin::v1::Traffic {
         self.bytes_out = self.bytes_out.saturating_add(other.bytes_out);
         self.opened = self.opened.saturating_add(other.opened);
         self.retries = self.retries.saturating_add(other.retries);
+        self.client_resets = self.client_resets.saturating_add(other.client_resets);
+        self.server_resets = self.server_resets.saturating_add(other.server_resets);
         self.dropped = self.dropped.saturating_add(other.dropped);
         self.replies_bypass |= other.replies_bypass;
     }

@@ -1,4 +1,4 @@
-//! `atmctl client`: blocks and unblocks clients, and unbinds sticky clients.
+//! `atmctl client`: finds, blocks and unblocks clients, and unbinds sticky clients.
 
 use std::time::Duration;
 
@@ -62,6 +62,7 @@ pub(super) async fn run(global: &Global, command: &ClientCommand) -> Result<(), 
             ..v1::BlockClientsRequest::default()
         },
         ClientCommand::Blocked => return list(global).await,
+        ClientCommand::Top { limit } => return top(global, *limit).await,
         ClientCommand::Sticky(filter) => return super::connections::sticky(global, filter).await,
         ClientCommand::Forget { clients, service } => {
             return forget(global, clients.to_string(), service.clone()).await;
@@ -117,6 +118,27 @@ async fn forget(global: &Global, clients: String, service: Option<String>) -> Re
             several => format!("{several} sticky clients forgotten\n"),
         }),
     }
+}
+
+async fn top(global: &Global, limit: u32) -> Result<(), CliError> {
+    let request = v1::ListTopClientsRequest { limit };
+    let call = async |mut admin: client::Admin| admin.list_top_clients(request).await;
+    let found = client::read(global, call).await?.into_inner();
+    super::shares::warn_of_silent(&found.silent_atms);
+    if global.output == Format::Json {
+        return output::print_json(&found);
+    }
+    let mut table = Table::new([
+        Column::Left("CLIENT"),
+        Column::Right("CONNECTIONS"),
+        Column::Right("REFUSALS"),
+        Column::Left("REASON"),
+    ]);
+    for it in &found.clients {
+        let (client, reason) = ((&it.client).into(), output::or_dash(&it.reason).into());
+        table.push([client, it.connections.into(), it.refusals.into(), reason]);
+    }
+    output::print(&table.render(global.color.on_stdout()))
 }
 
 async fn list(global: &Global) -> Result<(), CliError> {

@@ -1,5 +1,8 @@
 //! `atmctl connections` and `atmctl client sticky`: list clients and their servers.
 
+use std::net::SocketAddr;
+
+use clap::Args;
 use proto::admin::v1;
 
 use super::status::format_age;
@@ -9,12 +12,38 @@ use crate::output::or_dash;
 use crate::paged::Paged;
 use crate::table::{Cell, Column, Table};
 
-pub(super) async fn run(
-    global: &Global,
-    filter: &ListFilter,
-    states: &[String],
+#[derive(Debug, Args)]
+pub(crate) struct ConnectionsArgs {
+    #[command(flatten)]
+    filter: ListFilter,
+    /// Only the connections that a server sees from this address and port, with source=
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    translated: Option<SocketAddr>,
+    /// Only connections in these states, separated by commas
+    #[arg(long = "state", value_name = "STATE", value_delimiter = ',', value_parser = proto::CONNECTION_STATES, conflicts_with = "local")]
+    states: Vec<String>,
+    /// Read this ATM's own replica, which may be stale
+    #[arg(long)]
     local: bool,
-) -> Result<(), CliError> {
+    /// Print each connection of a service with log= when it ends, until Ctrl-C
+    #[arg(long, short, conflicts_with_all = ["local", "states"])]
+    follow: bool,
+}
+
+pub(super) async fn run(global: &Global, arguments: &ConnectionsArgs) -> Result<(), CliError> {
+    let filter = &arguments.filter;
+    let translated = arguments
+        .translated
+        .map_or_else(String::new, |it| it.to_string());
+    if arguments.follow {
+        let request = v1::FollowConnectionsRequest {
+            service: filter.service.clone().unwrap_or_default(),
+            server: filter.server.clone().unwrap_or_default(),
+            client: clients(filter),
+            translated,
+        };
+        return super::connection_log::follow(global, &request, filter.limit).await;
+    }
     let found = Paged::open(global, filter.limit, async |mut admin| {
         let request = v1::ListConnectionsRequest {
             page_token: String::new(),
@@ -22,16 +51,17 @@ pub(super) async fn run(
             server: filter.server.clone().unwrap_or_default(),
             limit: filter.limit.unwrap_or_default(),
             client: clients(filter),
-            local,
-            states: states.to_vec(),
+            local: arguments.local,
+            states: arguments.states.clone(),
+            translated: translated.clone(),
         };
         Ok(admin.list_connections(request).await?.into_inner())
     });
     let mut found = found.await?;
     let has_atms = found.last().atms.len() > 1;
-    found
-        .print(global, table(has_atms), |it| row(it, has_atms))
-        .await?;
+    let has_nat = found.first().iter().any(|it| !it.translated.is_empty());
+    let row = |it: &v1::Connection| row(it, has_atms, has_nat);
+    found.print(global, table(has_atms, has_nat), row).await?;
     super::shares::warn_of_silent(&found.last().silent_atms);
     Ok(())
 }
@@ -59,7 +89,7 @@ fn clients(filter: &ListFilter) -> String {
     clients.unwrap_or_default()
 }
 
-fn table(has_atms: bool) -> Table<9> {
+fn table(has_atms: bool, has_nat: bool) -> Table<10> {
     Table::new([
         Column::Left("PROTOCOL"),
         Column::Left("CLIENT"),
@@ -70,10 +100,11 @@ fn table(has_atms: bool) -> Table<9> {
         Column::Right("IDLE"),
         Column::Right("AGE"),
         Column::Left(if has_atms { "ATM" } else { "" }),
+        Column::Left(if has_nat { "TRANSLATED" } else { "" }),
     ])
 }
 
-fn row(connection: &v1::Connection, has_atms: bool) -> [Cell; 9] {
+fn row(connection: &v1::Connection, has_atms: bool, has_nat: bool) -> [Cell; 10] {
     // An empty state means that the active ATM was not queried, so the idle time and age are
     // unknown.
     let time = |ms| match connection.state.is_empty() {
@@ -95,5 +126,9 @@ fn row(connection: &v1::Connection, has_atms: bool) -> [Cell; 9] {
         time(connection.idle_ms).into(),
         time(connection.age_ms).into(),
         atms.join(",").into(),
+        match has_nat {
+            true => or_dash(&connection.translated).into(),
+            false => (&connection.translated).into(),
+        },
     ]
 }

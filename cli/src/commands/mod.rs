@@ -6,7 +6,8 @@ mod check;
 mod clients;
 mod completion;
 mod config;
-mod connections;
+mod connection_log;
+pub(crate) mod connections;
 mod console;
 mod counters;
 mod digest;
@@ -43,11 +44,7 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
         CliCommand::Status(arguments) if arguments.check => check::run(global).await,
         CliCommand::Status(arguments) => status::run(global, arguments).await,
         CliCommand::Wait { state, time } => check::wait(global, *state, *time).await,
-        CliCommand::Connections {
-            filter,
-            states,
-            local,
-        } => connections::run(global, filter, states, *local).await,
+        CliCommand::Connections(arguments) => connections::run(global, arguments).await,
         CliCommand::Switchover { to, epoch, comment } => {
             let request = v1::SwitchoverRequest {
                 to: to.clone().unwrap_or_default(),

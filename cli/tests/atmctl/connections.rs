@@ -75,10 +75,12 @@ fn prints_the_json() {
             "connections": [
                 {"protocol": "tcp", "client": "192.0.2.1:40000", "vip": "10.0.0.100:25",
                  "service": "smtp", "server": "serv1", "service_id": 0, "atms": ["atm1"],
-                 "state": "established", "idle_ms": 1_500, "age_ms": 3_720_000, "server_port": 0},
+                 "state": "established", "idle_ms": 1_500, "age_ms": 3_720_000, "server_port": 0,
+                 "translated": ""},
                 {"protocol": "tcp", "client": "[2001:db8::1]:40001", "vip": "10.0.0.100:25",
                  "service": "submission", "server": "serv1", "service_id": 0, "atms": ["atm1"],
-                 "state": "", "idle_ms": 0, "age_ms": 0, "server_port": 0},
+                 "state": "", "idle_ms": 0, "age_ms": 0, "server_port": 0,
+                 "translated": ""},
             ],
         })
     );

@@ -228,6 +228,7 @@ macro_rules! unused {
 impl AdminService for Service {
     type ListConnectionsStream = BoxStream<v1::ListConnectionsResponse>;
     type ListStickyClientsStream = BoxStream<v1::ListStickyClientsResponse>;
+    type FollowConnectionsStream = BoxStream<v1::FollowConnectionsResponse>;
     type TraceStream = BoxStream<v1::TraceResponse>;
     type ListEventsStream = BoxStream<v1::ListEventsResponse>;
 
@@ -252,6 +253,7 @@ impl AdminService for Service {
         reload_config(ReloadConfigRequest) -> ReloadConfigResponse: "only atmd calls this";
         add_server(AddServerRequest) -> AddServerResponse: "atmctl edits the text itself";
         remove_server(RemoveServerRequest) -> RemoveServerResponse: "atmctl edits the text itself";
+        list_top_clients(ListTopClientsRequest) -> ListTopClientsResponse: "a lab tests this";
         preview_config(PreviewConfigRequest) -> PreviewConfigResponse: "a lab tests this";
         change_own_server(ChangeOwnServerRequest) -> ChangeOwnServerResponse: "a lab tests this";
         start_drill(StartDrillRequest) -> StartDrillResponse: "a lab tests this";
@@ -273,6 +275,13 @@ impl AdminService for Service {
     ) -> Result<Response<Self::ListEventsStream>, Status> {
         self.answer_pages(request, Call::Events, &self.script.events)
             .await
+    }
+
+    async fn follow_connections(
+        &self,
+        _: Request<v1::FollowConnectionsRequest>,
+    ) -> Result<Response<Self::FollowConnectionsStream>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
     }
 
     async fn list_connections(

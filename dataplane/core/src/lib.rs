@@ -43,7 +43,7 @@ pub use activity::{Activity, PROBE_PORT, ProbeArrival};
 pub use announce::conflicts::Conflict;
 pub use announce::foreign_clusters::ForeignCluster;
 pub use announce::tie_breaker::LinkReplies;
-pub use conntrack::{Listing, Load, Progress};
+pub use conntrack::{Ending, Listed, Listing, Load, LogLine, LogLines, Progress};
 pub use counters::services::{ConnectionCounts, ServiceCount};
 pub use counters::traffic::{Traffic, Volume};
 pub use counters::{Counters, Event};
@@ -70,5 +70,6 @@ pub use table::{
     AwaitingFirewall, ForwardingTable, HostView, Limits, NetworkSet, NextHop, RealServer, Roles,
     VirtualService,
 };
+pub use tracker::refusals::Refused;
 pub use tracker::server_sockets::ServerSockets;
 pub use verdict::{DropReason, Verdict};

@@ -187,6 +187,7 @@ pub fn virtual_service(
         limits: vec![].into(),
         allow: NetworkSet::default(),
         passive_checks: false,
+        logs_one_in: None,
         slow_start: None,
         returned_ms: Default::default(),
         idle_timeout: None,

@@ -45,6 +45,10 @@ impl Segment {
         self.kind == SegmentKind::Reset
     }
 
+    pub(crate) const fn closes(&self) -> bool {
+        matches!(self.kind, SegmentKind::Fin(_) | SegmentKind::Reset)
+    }
+
     /// Describes a TCP segment of `len` bytes, which include its header.
     #[inline(always)]
     pub(crate) fn from_tcp(tcp: &Tcp, len: usize) -> Self {

@@ -157,6 +157,23 @@ impl Verdict {
 }
 
 impl DropReason {
+    /// Returns whether a service turns a new connection away for this reason.
+    pub const fn is_refusal(self) -> bool {
+        matches!(
+            self,
+            Self::NoServer
+                | Self::ServersFull
+                | Self::TableFull
+                | Self::PendingFull
+                | Self::ClientFull
+                | Self::ReplicatorFull
+                | Self::NatCollision
+                | Self::NatPortsExhausted
+                | Self::FirewallPending
+                | Self::ClientNotAllowed
+        )
+    }
+
     const fn why(self) -> &'static str {
         match self {
             Self::Malformed(malformed) => malformed.why(),

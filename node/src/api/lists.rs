@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use dataplane_core::Progress;
+use dataplane_core::{Listed, Progress};
 use futures_util::{StreamExt, stream};
 use model::Prefix;
-use model::connections::ConnectionKey;
 use model::connections::sticky::StickyKey;
+use model::connections::{Binding, ConnectionKey};
 use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
@@ -28,15 +28,17 @@ const SCAN_STEP: usize = 4096;
 /// The response stream of a streaming call.
 pub(super) type Pages<T> = stream::BoxStream<'static, Result<T, Status>>;
 
-struct EntryFilter {
-    service: String,
-    server: String,
-    clients: Option<Prefix>,
+/// An empty name matches all.
+pub(super) struct EntryFilter {
+    pub(super) service: String,
+    pub(super) server: String,
+    pub(super) clients: Option<Prefix>,
+    pub(super) translated: Option<SocketAddr>,
     limit: usize,
 }
 
 impl EntryFilter {
-    fn new(
+    pub(super) fn new(
         state: &State,
         (service, server): (String, &str),
         client: &str,
@@ -54,8 +56,16 @@ impl EntryFilter {
             service,
             server,
             clients,
+            translated: None,
             limit,
         })
+    }
+
+    pub(super) fn with_translated(self, text: &str) -> Result<Self, Status> {
+        let translated = (!text.is_empty()).then(|| text.parse()).transpose();
+        let invalid = |_| errors::invalid_field("translated", "an address with a port");
+        let translated = translated.map_err(invalid)?;
+        Ok(Self { translated, ..self })
     }
 
     fn offer(&self, state: &State, service: VirtualServiceId, server: ServerId) -> bool {
@@ -74,17 +84,24 @@ pub(super) async fn list_connections(
     let (state, _) = node.state_machine.state();
     let (service, server) = (request.service, &request.server);
     let wanted = EntryFilter::new(&state, (service, server), &request.client, request.limit)?;
-    let is_wanted = |(key, server): &(ConnectionKey, ServerId)| {
+    let wanted = wanted.with_translated(&request.translated)?;
+    let is_wanted = |(key, binding): &(ConnectionKey, Binding)| {
+        let translated = || {
+            state
+                .servers()
+                .get(&binding.server)?
+                .translated(binding.source_port)
+        };
         wanted.clients.is_none_or(|it| it.contains(key.client))
-            && wanted.offer(&state, key.service, *server)
+            && wanted.offer(&state, key.service, binding.server)
+            && wanted.translated.is_none_or(|it| translated() == Some(it))
     };
     // A witness has no engine to scan, so it lists its sync records when it responds in place of
     // the forwarding ATMs.
     let mut found = if request.local || node.is_portless {
-        let records = state.connections().iter().map(|(key, it)| (key, it.server));
-        records.filter(is_wanted).collect()
+        state.connections().iter().filter(is_wanted).collect()
     } else {
-        scan_engine(node, &state, is_wanted).await?
+        sorted(scan_engine(node, &state, |it| is_wanted(&(it.key, it.binding))).await?).await?
     };
     if !request.states.is_empty() {
         found = in_states(node, &found, &request.states).await?;
@@ -114,13 +131,13 @@ pub(super) async fn list_connections(
     Ok(first.chain(pages).boxed())
 }
 
-/// Returns the engine's connections to the addresses that this ATM serves, sorted. Includes
-/// unrecorded connections.
-async fn scan_engine(
+/// Returns the engine's connections to the addresses that this ATM serves. Includes unrecorded
+/// connections.
+pub(super) async fn scan_engine(
     node: &Node,
     state: &State,
-    is_wanted: impl Fn(&(ConnectionKey, ServerId)) -> bool,
-) -> Result<Vec<(ConnectionKey, ServerId)>, Status> {
+    is_wanted: impl Fn(&Listed) -> bool,
+) -> Result<Vec<Listed>, Status> {
     let (lease, services) = (node.own_lease(state), state.services().iter());
     let served: BTreeSet<VirtualServiceId> = services
         .filter(|(_, it)| state.leases().address_role(it.vip, lease) != AddressRole::None)
@@ -131,12 +148,17 @@ async fn scan_engine(
         let engine = &node.engine;
         let step = engine.read(move |forwarder, _| forwarder.list_connections(from, SCAN_STEP));
         let (mut entries, rest) = step.await.map_err(|it| errors::try_again(it.to_string()))?;
-        entries.retain(|entry| served.contains(&entry.0.service) && is_wanted(entry));
+        entries.retain(|entry| served.contains(&entry.key.service) && is_wanted(entry));
         found.append(&mut entries);
         next = rest;
     }
+    Ok(found)
+}
+
+async fn sorted(found: Vec<Listed>) -> Result<Vec<(ConnectionKey, Binding)>, Status> {
     // Sort on another thread, because sorting a million keys would block other calls.
     let sorting = tokio::task::spawn_blocking(move || {
+        let mut found = Vec::from_iter(found.into_iter().map(|it| (it.key, it.binding)));
         found.sort_by_cached_key(|(key, _)| key.rank());
         found.dedup_by_key(|(key, _)| *key);
         found
@@ -148,9 +170,9 @@ async fn scan_engine(
 /// Returns the connections of `found` that are in one of `states`.
 async fn in_states(
     node: &Node,
-    found: &[(ConnectionKey, ServerId)],
+    found: &[(ConnectionKey, Binding)],
     states: &[String],
-) -> Result<Vec<(ConnectionKey, ServerId)>, Status> {
+) -> Result<Vec<(ConnectionKey, Binding)>, Status> {
     let is_known = |state: &String| proto::CONNECTION_STATES.contains(&state.as_str());
     if !states.iter().all(is_known) {
         let why = format!("each is one of {}", proto::CONNECTION_STATES.join(", "));
@@ -174,7 +196,7 @@ async fn in_states(
 
 /// Queries the dataplane for the state of the given connections. Returns an empty list on a backup,
 /// which sees no packets.
-async fn progress(node: &Node, page: &[(ConnectionKey, ServerId)]) -> Vec<Option<Progress>> {
+async fn progress(node: &Node, page: &[(ConnectionKey, Binding)]) -> Vec<Option<Progress>> {
     if !node.is_forwarding() {
         return Vec::new();
     }
@@ -272,12 +294,14 @@ pub(super) fn page_token(key: &ConnectionKey) -> String {
 fn connection(
     state: &State,
     atm: &str,
-    (key, server): &(ConnectionKey, ServerId),
+    (key, binding): &(ConnectionKey, Binding),
     progress: Option<Progress>,
 ) -> Option<v1::Connection> {
     let service = state.services().get(&key.service)?;
-    let server = state.servers().get(server)?;
+    let server = state.servers().get(&binding.server)?;
+    let translated = server.translated(binding.source_port);
     Some(v1::Connection {
+        translated: translated.map_or_else(String::new, |it| it.to_string()),
         protocol: service.protocol.as_str().into(),
         client: SocketAddr::new(key.client, key.port).to_string(),
         vip: SocketAddr::new(service.vip, key.vip_port).to_string(),

@@ -19,6 +19,7 @@ mod errors;
 mod explain;
 mod fan_out;
 mod find_active;
+mod followed_log;
 pub(crate) mod http;
 mod join;
 mod keys;
@@ -41,6 +42,7 @@ mod stale_file;
 mod status;
 mod status_events;
 mod tokens;
+mod top_clients;
 mod trace;
 mod traffic;
 mod usage;
@@ -52,6 +54,7 @@ use tokio::task::JoinSet;
 use tonic_reflection::server::{Builder, v1, v1alpha};
 
 use crate::cluster::Node;
+use crate::forwarding::connection_log::ConnectionLog;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
 use crate::ha::driver::{SwitchoverRequest, Timeline};
@@ -91,6 +94,7 @@ pub(crate) struct Api {
     drill_turn: Arc<Mutex<()>>,
     pub(crate) replicator: Arc<ReplicatorCounters>,
     pub(crate) notified: Arc<NotifyCounters>,
+    pub(crate) connection_log: Arc<ConnectionLog>,
 }
 
 impl Api {
@@ -120,6 +124,7 @@ impl Api {
             drill_turn: Arc::default(),
             replicator: Arc::default(),
             notified: Arc::default(),
+            connection_log: Arc::default(),
         }
     }
 

@@ -16,8 +16,8 @@ use super::renumbering::Renumbering;
 use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, drill,
-    errors, events, explain, find_active, keys, lists, own_server, parts, report, rotation,
-    servers, shared_lists, tokens, trace, traffic,
+    errors, events, explain, find_active, followed_log, keys, lists, own_server, parts, report,
+    rotation, servers, shared_lists, tokens, top_clients, trace, traffic,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -90,6 +90,7 @@ impl AdminService {
 impl admin_service_server::AdminService for AdminService {
     type ListConnectionsStream = Pages<v1::ListConnectionsResponse>;
     type ListStickyClientsStream = Pages<v1::ListStickyClientsResponse>;
+    type FollowConnectionsStream = Pages<v1::FollowConnectionsResponse>;
     type TraceStream = Decisions;
     type ListEventsStream = Pages<v1::ListEventsResponse>;
 
@@ -111,6 +112,30 @@ impl admin_service_server::AdminService for AdminService {
             false => shared_lists::merged(api, request.into_inner()).await,
         };
         pages.map(Response::new)
+    }
+
+    async fn follow_connections(
+        &self,
+        request: Request<v1::FollowConnectionsRequest>,
+    ) -> Result<Response<Self::FollowConnectionsStream>, Status> {
+        let api = self.api()?;
+        let lines = match relay::is_relayed(&request) {
+            true => followed_log::own(api, request.get_ref()),
+            false => followed_log::merged(api, request.into_inner()).await,
+        };
+        lines.map(Response::new)
+    }
+
+    async fn list_top_clients(
+        &self,
+        request: Request<v1::ListTopClientsRequest>,
+    ) -> Result<Response<v1::ListTopClientsResponse>, Status> {
+        let api = self.api()?;
+        let clients = match relay::is_relayed(&request) {
+            true => top_clients::own(&api.node).await,
+            false => top_clients::of_all_atms(api, request.into_inner()).await,
+        };
+        clients.map(Response::new)
     }
 
     async fn list_sticky_clients(

@@ -86,6 +86,8 @@ impl AtmUsage {
                 opened: counts.opened,
                 retries: counts.retries,
                 dropped: counts.dropped,
+                client_resets: counts.client_resets,
+                server_resets: counts.server_resets,
             };
             (path, traffic)
         });

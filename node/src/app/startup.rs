@@ -136,6 +136,13 @@ pub(super) async fn run_atm(
         commands.stop_phase.subscribe(),
         stop_notifier.clone(),
     )));
+    let (log, destination) = (&api.connection_log, &atm.shared.settings.connection_log);
+    let log = Arc::clone(log).run(
+        Arc::clone(&node),
+        destination.clone(),
+        stop_notifier.clone(),
+    );
+    notifier.spawn(node.scaled(log));
     atm.admin_service.start(api);
 
     let unknown = atm.unknown_atms();
@@ -156,9 +163,9 @@ pub(super) async fn run_atm(
     let _retried_later = atm.shared.dataplane.floating().withdraw().await;
     node.serving.send_modify(|it| *it = it.expired().into());
     node.floating.send_replace(Default::default());
-    // The notifier is not aborted, because it still has to report `STOP`.
+    // These tasks are not aborted, because they still have to report `STOP` and the last lines.
     stop_notifier.cancel();
-    notifier.join_next().await;
+    while notifier.join_next().await.is_some() {}
     checks.stop(&*node.host).await;
     outcome
 }
@@ -258,6 +265,7 @@ impl Startup {
             sessions: Arc::clone(&self.sessions),
             health,
             scraping: Default::default(),
+            sums: Default::default(),
         };
         self.tasks.spawn(Arc::new(web).run());
         let keys = Arc::clone(&access);

@@ -1,5 +1,6 @@
 //! Connects Raft to the dataplane: installs the applied state and replicates new connections.
 
+pub(crate) mod connection_log;
 pub(crate) mod dataplane;
 pub(crate) mod firewall;
 pub(crate) mod notes;

@@ -40,6 +40,7 @@ pub(crate) const CONFLICTS: &[(&str, With, &str)] = &[
     ("replication=", With::PerPacket, NO_TRACKING),
     ("max-per-client=", With::PerPacket, NO_TRACKING),
     ("timeout=", With::PerPacket, NO_TRACKING),
+    ("log=", With::PerPacket, NO_TRACKING),
     ("persist=", With::NotSticky, "add `sticky`, or remove the option"),
     ("mask=", With::NotSticky, "add `sticky`, or remove the option"),
     ("sticky-group=", With::NotSticky, "add `sticky`, or remove the option"),

@@ -350,6 +350,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "timeout=",
     "on-stall=",
     "observe=",
+    "log=",
     "agent-path=",
     "server-name=",
     "expect=",

@@ -44,6 +44,7 @@ impl Config {
             (options.database.is_some(), "`database=`"),
             (options.verify.is_some(), "`verify=`"),
             (service.uses_all_backups, "`backups=`"),
+            (service.logs_one_in.is_some(), "`log=`"),
             (
                 service.fallbacks.len() > 1,
                 "the second server in `fallback=`",

@@ -116,6 +116,7 @@ impl Service {
             idle_timeout: None,
             waits_for_log: false,
             passive_checks: true,
+            logs_one_in: None,
             silent: false,
             tls: None,
             per_packet: false,

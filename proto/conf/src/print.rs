@@ -190,6 +190,7 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         idle_timeout,
         waits_for_log,
         passive_checks,
+        logs_one_in,
         silent,
         tls,
         per_packet,
@@ -241,6 +242,11 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     }
     if !*passive_checks {
         write!(text, " observe=none")?;
+    }
+    match logs_one_in {
+        Some(1) => write!(text, " log=all")?,
+        Some(many) => write!(text, " log=1/{many}")?,
+        None => {}
     }
     if let Some(duration) = slow_start {
         write!(text, " slow-start={}", print_duration(*duration))?;

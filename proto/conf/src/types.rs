@@ -600,6 +600,8 @@ pub struct Service {
     pub waits_for_log: bool,
     /// False with `observe=none`: servers stay in rotation even if handshakes do not complete.
     pub passive_checks: bool,
+    /// `log=`: one connection in this many goes to the connection log.
+    pub logs_one_in: Option<u32>,
     /// `reject=silent`: drop packets of unknown connections without sending a reply.
     pub silent: bool,
     /// `tls=`: the TLS mode of the health check. By default, TLS is used if the checked port is the

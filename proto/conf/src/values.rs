@@ -473,6 +473,17 @@ pub(super) fn client_masks(word: &str) -> Result<(u8, Option<u8>), ValueError> {
     lengths.ok_or_else(|| bad_value(word, "mask=", help))
 }
 
+/// Parses `log=`, and returns of how many connections one is logged.
+pub(super) fn log_sample(word: &str) -> Result<u32, ValueError> {
+    let one_in = match word.eq_ignore_ascii_case("all") {
+        true => Some(1),
+        false => word.strip_prefix("1/").and_then(digits),
+    };
+    let one_in = one_in.and_then(|it| u32::try_from(it).ok());
+    let help = "`all`, or a sample such as `1/100`";
+    (one_in.filter(|it| *it > 0)).ok_or_else(|| bad_value(word, "log=", help))
+}
+
 /// Parses `fallback=`, a comma-separated list of servers.
 pub(super) fn fallbacks(word: &str) -> Result<Vec<String>, ValueError> {
     let names = Vec::from_iter(word.split(',').map(str::to_owned));

@@ -4,6 +4,7 @@ mod alone;
 mod blocks;
 mod claims;
 mod commands;
+mod connection_log;
 mod cost;
 mod departures;
 mod deployments;

@@ -5,12 +5,12 @@ use std::ops::{self, Range};
 use std::time::Duration;
 
 use model::Instant;
-use model::connections::ConnectionKey;
 use model::connections::ecmp::RefSet;
-use model::ids::ServerId;
+use model::connections::{Binding, ConnectionKey};
 
 use super::held::HeldPackets;
 use super::id_set::IdSet;
+use super::log::Log;
 use super::noted::Noted;
 use super::reverse::ReverseIndex;
 use super::{Connection, ExpiryQueue, FlowState, GRACE, Index, Journal, Paged, Progress, Trust};
@@ -26,8 +26,16 @@ pub(super) const SHORT: Duration = Duration::from_secs(1);
 /// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
 const HANDSHAKE: Duration = Duration::from_secs(4);
 
-/// A page of connections with their servers, and the position of the next page, if any.
-pub type Listing = (Vec<(ConnectionKey, ServerId)>, Option<usize>);
+/// A page of connections, and the position of the next page, if any.
+pub type Listing = (Vec<Listed>, Option<usize>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listed {
+    pub key: ConnectionKey,
+    pub binding: Binding,
+    /// Set if it counts towards its server's load.
+    pub is_live: bool,
+}
 
 /// The entries by ID. An ID remains a valid index after its connection is removed.
 #[derive(Debug)]
@@ -44,6 +52,7 @@ pub(crate) struct Entries {
     pub(crate) noted: Noted,
     pub(crate) held: HeldPackets,
     pub(crate) journal: Journal,
+    pub(crate) log: Log,
     /// The secret behind the numbers in challenges.
     pub(super) seed: HashSeed,
 }
@@ -60,6 +69,7 @@ impl Entries {
             noted: Noted::default(),
             held: HeldPackets::new(limits.pending_max),
             journal: Journal::default(),
+            log: Log::default(),
             seed: seed.clone(),
         }
     }
@@ -99,7 +109,11 @@ impl Entries {
         let entries = (from..end).filter_map(|at| self.slots.get(at));
         let found = entries
             .filter(|it| !matches!(it.state, FlowState::Gone | FlowState::Remote) && !it.is_void());
-        let found = found.map(|entry| (entry.flow.key(), entry.binding.server));
+        let found = found.map(|entry| Listed {
+            key: entry.flow.key(),
+            binding: entry.binding,
+            is_live: entry.standing().apparent().is_live(),
+        });
         (found.collect(), (end < self.slots.len()).then_some(end))
     }
 

@@ -18,6 +18,7 @@ mod index;
 mod inquiry;
 mod journal;
 mod loads;
+mod log;
 mod noted;
 mod owners;
 mod packed;
@@ -38,7 +39,7 @@ use conf::Protocol;
 use counts::{Counts, ENTRIES_MAX};
 use doubt::{Doubt, Standing};
 use entries::Entries;
-pub use entries::Listing;
+pub use entries::{Listed, Listing};
 pub(crate) use entry::{Connection, ECMP_HOLD_MAX, HOLD_MAX};
 use entry::{FlowState, GRACE};
 use expiry::Timers;
@@ -48,6 +49,7 @@ pub(crate) use inquiry::Admission;
 use journal::Offloading;
 pub(crate) use journal::{Change, Half, Journal};
 pub use loads::Load;
+pub use log::{Ending, LogLine, LogLines};
 use model::connections::ecmp::RefSet;
 use model::connections::phase::{Phase, Update};
 use model::connections::{Binding, ConnectionTable};
@@ -135,6 +137,8 @@ impl Connections {
         self.sticky.set_rules(&table.sticky);
         let limited = services().filter(|it| it.max_per_client.is_some());
         self.counts.clients.set_services(limited.map(|it| it.id));
+        let logged = services().filter_map(|it| Some((it.id, it.logs_one_in?)));
+        self.entries.log.set_services(logged.collect());
         let idle = services().filter_map(|it| Some((it.id, it.idle_timeout?)));
         let timers = &mut self.timers;
         timers.set_timeouts(table.connection_timeout, idle.collect());
@@ -398,6 +402,9 @@ impl Connections {
             return;
         }
         self.rebind(id);
+        if self.log.is_on() {
+            self.end_story(id);
+        }
         let entry = self.entries.get_mut(id);
         debug_assert!(!entry.has_held(), "a held packet without an end");
         let (flow, before) = (entry.flow, entry.standing());
@@ -486,6 +493,9 @@ impl Connections {
             self.withdraw(id);
         }
         self.entries.stale.remove(id);
+        if self.log.is_on() && state != before.state {
+            self.follow_story(id, before.state);
+        }
         self.count(id, before);
         self.noted.touch(id);
         self.schedule_write(id);

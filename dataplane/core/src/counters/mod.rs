@@ -278,6 +278,10 @@ impl Counters {
         self.by_service.count_retry(labels);
     }
 
+    pub(crate) fn count_reset(&mut self, labels: FlowLabels, direction: Direction) {
+        self.by_service.count_reset(labels, direction);
+    }
+
     pub(crate) const fn count_event(&mut self, event: Event) {
         self.events[event as usize] += 1;
     }

@@ -13,7 +13,7 @@ use crate::flow::Direction;
 use crate::hashing::ConfigMap;
 use crate::{Event, FlowLabels, Verdict};
 
-/// The maximum number of 64-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
+/// The maximum number of 80-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
 /// each. Once the limit is reached, frames without a row are counted only in the totals.
 const ROWS_MAX: usize = 65_536;
 
@@ -34,6 +34,8 @@ struct Counts {
     /// These are counted in the row of [`Verdict::Transmit`].
     opened: u64,
     retries: u64,
+    /// By the client, and by the server.
+    resets: [u64; 2],
 }
 
 /// The connections of one virtual service on one server, and their errors.
@@ -42,6 +44,9 @@ pub struct ConnectionCounts {
     pub opened: u64,
     /// The SYNs that clients have retransmitted, because they got no reply.
     pub retries: u64,
+    /// The open connections that the client or the server has ended with an RST.
+    pub client_resets: u64,
+    pub server_resets: u64,
     /// The frames that the forwarder has dropped.
     pub dropped: u64,
 }
@@ -139,6 +144,11 @@ impl ServiceCounters {
         self.update(labels, Verdict::Transmit, false, |it| it.retries += 1);
     }
 
+    pub(crate) fn count_reset(&mut self, labels: FlowLabels, direction: Direction) {
+        let by = usize::from(direction == Direction::ToClient);
+        self.update(labels, Verdict::Transmit, false, |it| it.resets[by] += 1);
+    }
+
     #[inline]
     fn update(
         &mut self,
@@ -184,6 +194,8 @@ impl ServiceCounters {
                 let sum = sums.entry(path).or_default();
                 sum.opened += counts.opened;
                 sum.retries += counts.retries;
+                sum.client_resets += counts.resets[0];
+                sum.server_resets += counts.resets[1];
                 if let Some((Verdict::Drop(_), _)) = row.end() {
                     sum.dropped += counts.frames;
                 }

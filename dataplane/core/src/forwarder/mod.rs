@@ -144,6 +144,16 @@ impl Forwarder {
         self.pipeline.flows.connections.list(from, count)
     }
 
+    /// Returns the connection log's lines since the last call.
+    pub fn take_log(&mut self) -> crate::LogLines {
+        self.pipeline.flows.connections.log.take()
+    }
+
+    /// Returns the clients with the most refusals in the last 5 to 10 minutes.
+    pub fn refused_clients(&self, now: Instant) -> BTreeMap<IpAddr, crate::Refused> {
+        self.pipeline.flows.refusals.recent(now)
+    }
+
     /// Returns the MAC address of a next hop towards servers, if it is resolved.
     pub fn next_hop(&self, address: IpAddr) -> Option<MacAddr> {
         let known = |(_, nic): (IfaceId, &Nic)| {

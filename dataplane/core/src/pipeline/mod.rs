@@ -133,6 +133,9 @@ impl Pipeline {
             {
                 self.refuse_sender(packet, &segment, permit);
             }
+            if let Err(reason) = decided {
+                self.note_refusal(packet, &segment, reason);
+            }
             return decided;
         }
         match Icmp::parse(packet).map_err(DropReason::Malformed)? {
@@ -216,6 +219,24 @@ impl Pipeline {
             && self.icmp.refuse(&mut self.routing, packet, segment, permit)
         {
             self.counters.count_event(Event::RefusalSent);
+        }
+    }
+
+    #[cold]
+    fn note_refusal(&mut self, packet: &Packet<'_>, segment: &Segment, reason: DropReason) {
+        if let Some(service) = self.labels.service
+            && segment.opens
+            && reason.is_refusal()
+        {
+            let (client, now) = (packet.source(), packet.now);
+            let flow = Flow::new(
+                client,
+                segment.source_port,
+                service,
+                segment.destination_port,
+            );
+            self.flows.refusals.count(client, reason, now);
+            self.flows.connections.log_refusal(flow, reason, now);
         }
     }
 

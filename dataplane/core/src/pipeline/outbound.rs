@@ -101,7 +101,8 @@ impl Pipeline {
         permit: &mut TxPermit<'_, S>,
     ) -> Outcome {
         let binding = self.flows.connections[id].binding;
-        self.flows.touch_reverse(id, segment, packet.now);
+        self.flows
+            .touch_reverse(&mut self.counters, id, segment, packet.now);
         if packet.ttl() <= 1 {
             return self.time_exceeded(packet, permit);
         }

@@ -44,7 +44,9 @@ impl Pipeline {
         {
             self.flows.connections.inherit(id);
             match report.is_reply {
-                true => self.flows.touch_reverse(id, segment, now),
+                true => self
+                    .flows
+                    .touch_reverse(&mut self.counters, id, segment, now),
                 false => self.replay_request(id, segment, now),
             }
         }

@@ -272,7 +272,9 @@ impl Pipeline {
                     connections.check_sequence(id, segment.kind, segment.sequence, now);
                     connections.touch(id, segment.kind, now);
                 }
-                Some(segment) => self.flows.touch_reverse(id, &segment, now),
+                Some(segment) => self
+                    .flows
+                    .touch_reverse(&mut self.counters, id, &segment, now),
                 None => {}
             }
         }

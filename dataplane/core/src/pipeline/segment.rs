@@ -11,7 +11,7 @@ use crate::affinity::Decision;
 use crate::affinity::ecmp::records::Wait;
 use crate::affinity::ecmp::{self, Intent};
 use crate::affinity::exclusive::Opening;
-use crate::conntrack::Connection;
+use crate::conntrack::{Connection, Ending};
 use crate::flow::{Direction, Flow};
 use crate::frame::Packet;
 use crate::gate::TxPermit;
@@ -99,6 +99,7 @@ impl Pipeline {
                 connections.check_half_close(id, segment.acknowledgement, limit, now)?;
             }
             if target.resets {
+                connections.log_end(id, Ending::ResetByAtm);
                 // Further segments get an RST until the entry expires.
                 connections.touch(id, SegmentKind::Reset, now);
             }

@@ -146,6 +146,7 @@ impl ForwardingTable {
                 idle_timeout: settings.and_then(|service| service.idle_timeout),
                 passive_checks: entry.protocol == Protocol::Tcp
                     && settings.is_some_and(|service| service.passive_checks),
+                logs_one_in: settings.and_then(|service| service.logs_one_in),
                 share: rotation.share,
                 offering: rotation.offering,
                 serving: rotation.serving,

@@ -320,6 +320,8 @@ pub struct VirtualService {
     pub idle_timeout: Option<Duration>,
     /// Set if servers are ejected when handshakes do not complete. Only TCP has handshakes.
     pub passive_checks: bool,
+    /// `log=`: one connection in this many goes to the connection log.
+    pub logs_one_in: Option<u32>,
     /// The healthy servers in rotation with their weights, in configuration order. A server of
     /// weight 0 takes only its sticky clients.
     pub share: SharedList<(ServerId, u16)>,

@@ -11,7 +11,7 @@ use model::planted::{self, Bug};
 
 use super::FlowTracker;
 use crate::conntrack::{Change, Half, SyncState};
-use crate::flow::Flow;
+use crate::flow::{Direction, Flow};
 use crate::frame::Packet;
 use crate::gate::Gate;
 use crate::limiter::Limiter;
@@ -30,7 +30,7 @@ pub(crate) struct Context<'a> {
     pub(crate) counters: &'a mut Counters,
 }
 
-fn labels(flow: Flow, server: ServerId) -> FlowLabels {
+pub(super) fn labels(flow: Flow, server: ServerId) -> FlowLabels {
     FlowLabels {
         service: Some(flow.service()),
         server: Some(server),
@@ -54,10 +54,15 @@ impl Context<'_> {
         if (segment.opens || !entry.was_reset_since(waited, now))
             && !entry.misses_handshake(segment.kind, segment.sequence)
         {
-            if entry.is_half_open() {
+            let is_half_open = entry.is_half_open();
+            if is_half_open {
                 self.record_activity(id, segment, now);
             } else if entry.is_sampled {
                 self.observe_sample(id, segment, now);
+            }
+            if segment.closes() || (is_half_open && self.flows.connections.log.is_on()) {
+                let sent = (segment, Direction::ToServer);
+                self.flows.observe(self.counters, id, sent, now);
             }
             self.flows.connections.touch(id, segment.kind, now);
         }

@@ -5,6 +5,7 @@ pub(crate) mod context;
 mod drops;
 mod handshakes;
 mod lost_handshakes;
+pub(crate) mod refusals;
 pub(crate) mod server_sockets;
 pub(crate) mod switchover;
 
@@ -17,12 +18,13 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 
 use self::lost_handshakes::LostHandshakes;
+use self::refusals::Refusals;
 use self::server_sockets::SocketLists;
 use self::switchover::SwitchoverQueue;
 use crate::conntrack::{
-    Change, Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner, SyncState,
+    Change, Connection, Connections, EXPIRE_BATCH, Ending, Expiry, ExpiryOwner, SyncState,
 };
-use crate::flow::Flow;
+use crate::flow::{Direction, Flow};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
 use crate::table::services::ServiceTable;
@@ -51,6 +53,7 @@ pub(crate) struct FlowTracker {
     /// See [`Forwarder::sample_transfers`](crate::Forwarder::sample_transfers).
     pub(crate) samples_transfers: bool,
     pub(crate) lost_handshakes: LostHandshakes,
+    pub(crate) refusals: Refusals,
     pub(crate) socket_lists: SocketLists,
     pub(crate) fragments: Fragments<FragmentTarget>,
     pub(crate) switchover: SwitchoverQueue,
@@ -64,6 +67,7 @@ impl FlowTracker {
             connections: Connections::new(limits, seed),
             samples_transfers: false,
             lost_handshakes: LostHandshakes::default(),
+            refusals: Refusals::default(),
             socket_lists: SocketLists::default(),
             fragments: Fragments::new(Bounds::default()),
             switchover: SwitchoverQueue::default(),
@@ -114,12 +118,36 @@ impl FlowTracker {
 
     /// Updates a connection for a packet from the side that did not open it. An RST from that side
     /// acknowledges one of the initiator's sequence numbers.
-    pub(crate) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
+    pub(crate) fn touch_reverse(
+        &mut self,
+        counters: &mut Counters,
+        id: u32,
+        segment: &Segment,
+        now: Instant,
+    ) {
         if segment.resets() {
             self.connections
                 .check_sequence(id, segment.kind, segment.acknowledgement, now);
         }
+        if segment.closes() {
+            self.observe(counters, id, (segment, Direction::ToClient), now);
+        }
         self.connections.touch_reverse(id, segment.kind, now);
+    }
+
+    /// Shows a segment to the log before it changes a connection's state, and counts a reset.
+    fn observe(
+        &mut self,
+        counters: &mut Counters,
+        id: u32,
+        sent: (&Segment, Direction),
+        now: Instant,
+    ) {
+        let ending = self.connections.observe_segment(id, sent, now);
+        if matches!(ending, Some(Ending::ResetByClient | Ending::ResetByServer)) {
+            let (flow, binding) = self.connections[id].owner();
+            counters.count_reset(context::labels(flow, binding.server), sent.1);
+        }
     }
 
     /// Notes a change that the kernel's fast path must follow.
@@ -174,6 +202,7 @@ impl FlowTracker {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
+        self.connections.log_end(id, Ending::Evicted);
         let entry = &self.connections[id];
         if entry.is_half_open() && entry.is_hashed() && self.connections.journal.is_on() {
             self.lost_handshakes.insert(entry.flow, now);
@@ -251,7 +280,14 @@ impl FlowTracker {
                 Expiry::Leaving => None,
             };
             let ended = match gate.permit(now, out) {
-                Ok(mut permit) => self.end(id, now, &mut permit),
+                Ok(mut permit) => {
+                    let ending = match self.connections[id].is_half_open() {
+                        true => Ending::NoHandshake,
+                        false => Ending::TimedOut,
+                    };
+                    self.connections.log_end(id, ending);
+                    self.end(id, now, &mut permit)
+                }
                 // This deliberate bug for mutation tests lets a backup expire connections, although
                 // only the active ATM sees their traffic.
                 Err(_) if planted::is(Bug::ExpiryByLocalClock) => {

@@ -330,6 +330,11 @@ kinds! {
         .says("{detail}")
         .help("This cluster refuses a revocation from an earlier one. If its list is full, create \
                a new authority and delete the key state.");
+    ConnectionLogFails = rule("connection-log", Warning)
+        .fall(RECENTLY)
+        .says("{atm} cannot write its connection log: {detail}")
+        .help("Make room, or let the user `atmd` write to the directory of \
+               [`connection_log`](how-to/connection-log.md#where-it-goes). Clients are not affected.");
     LowPortsOpen = rule("ports", Warning)
         .says("every user on {atm} can act as an ATM: create certificates, or set \
                net.ipv4.ip_unprivileged_port_start to 1024; then restart its atmd")

@@ -14,7 +14,7 @@ use proto::admin::v1;
 use super::Web;
 use super::scrape::{Labels, Scrape};
 use crate::api::{Api, counters};
-use crate::host::workers;
+use crate::host::{own_usage, workers};
 
 /// One line per metric, with its name and help text.
 const HELP: &str = include_str!("metrics.txt");
@@ -41,6 +41,9 @@ impl Web {
                 &[],
                 left.unwrap_or_default(),
             );
+        }
+        for (name, value) in own_usage::metrics() {
+            scrape.push(name, &[], value);
         }
         let mut own = None;
         if let Ok(api) = self.admin.api() {
@@ -71,6 +74,9 @@ impl Web {
         };
         scrape.add("atm_ready", &[], self.is_ready(&assessment));
         scrape.assessment(&assessment);
+        if !self.settings.metrics_by_server {
+            scrape.omit_servers(&mut self.sums.lock());
+        }
         scrape.encode(HELP).map_err(|error| error.to_string())
     }
 }
@@ -131,6 +137,11 @@ impl Scrape {
                 &[("result", result)],
                 count.load(Ordering::Relaxed),
             );
+        }
+        let log = &api.connection_log;
+        for (result, count) in [("written", &log.written), ("dropped", &log.dropped)] {
+            let (labels, count) = ([("result", result)], count.load(Ordering::Relaxed));
+            self.add("atm_connection_log_lines_total", &labels, count);
         }
         let raft = api.node.raft.metrics().borrow_watched().clone();
         self.add("atm_raft_term", &[], raft.current_term);
@@ -195,6 +206,13 @@ impl Scrape {
                     labels,
                     service.servers_accepting,
                 );
+                // `rate` would miss the first refusals of a series that began with them.
+                let reason = ("reason", "no-server");
+                self.add(
+                    "atm_service_refusals_total",
+                    &[labels[2], labels[1], reason],
+                    0_u64,
+                );
                 if let Some(hashing) = &service.homes {
                     self.add("atm_service_homes_moving", labels, hashing.moving);
                     self.add("atm_service_orphans", labels, hashing.orphans);
@@ -214,6 +232,11 @@ impl Scrape {
                 self.add("atm_server_up", labels, service.healthy);
                 self.add("atm_server_enabled", labels, service.mode == "enabled");
                 self.push("atm_server_weight", labels, service.present_weight());
+                if let Some(checks) = service.checks {
+                    let time = Duration::from_micros(checks.last_us);
+                    self.add_time("atm_server_check_seconds", labels, time);
+                    self.add("atm_server_check_failures_total", labels, checks.failed);
+                }
             }
         }
     }
@@ -231,6 +254,17 @@ impl Scrape {
         }
         for row in own {
             *by_server.entry((&row.server, &row.service)).or_default() += row.connections;
+        }
+        let mut by_service = BTreeMap::<&String, u64>::new();
+        for ((_, service), connections) in &by_server {
+            *by_service.entry(service).or_default() += connections;
+        }
+        for (service, connections) in by_service {
+            self.add(
+                "atm_service_connections",
+                &[("service", service)],
+                connections,
+            );
         }
         for ((server, service), connections) in by_server {
             let labels: Labels<'_> = &[("server", server), ("service", service)];
@@ -265,6 +299,19 @@ impl Scrape {
         ];
         let names = ["atm_service_packets_total", "atm_service_bytes_total"];
         self.add_traffic(names, labels, &traffic);
+        self.add("atm_service_opened_total", labels, traffic.opened);
+        self.add("atm_service_retries_total", labels, traffic.retries);
+        let resets = [
+            ("client", traffic.client_resets),
+            ("server", traffic.server_resets),
+        ];
+        for (by, count) in resets
+            .into_iter()
+            .take(if traffic.replies_bypass { 1 } else { 2 })
+        {
+            let labels = [labels, &[("by", by)]].concat();
+            self.add("atm_service_resets_total", &labels, count);
+        }
     }
 
     /// Adds the packets and the bytes in each direction, under these `names`.
@@ -321,6 +368,9 @@ impl Scrape {
         for row in &all.by_path {
             self.traffic(row);
         }
+        let refusals = Verdict::ALL.into_iter();
+        let refusals = refusals.filter(|it| matches!(it, Verdict::Drop(why) if why.is_refusal()));
+        let refusals = Vec::from_iter(refusals.map(Verdict::name));
         for row in &all.by_service {
             let vip = without_port(&row.vip);
             let labels: Labels<'_> = &[
@@ -330,6 +380,10 @@ impl Scrape {
                 ("verdict", &row.verdict),
             ];
             self.add("atm_service_frames_total", labels, row.value);
+            if refusals.contains(&row.verdict.as_str()) {
+                let labels = [labels[0], labels[1], ("reason", &row.verdict)];
+                self.add("atm_service_refusals_total", &labels, row.value);
+            }
         }
         for iface in &all.by_interface {
             for (kind, frames) in [

@@ -55,6 +55,7 @@ pub(crate) struct Web {
     pub(crate) health: HealthReporter,
     /// Serializes scrapes and readiness probes, and holds the earliest start of the next one.
     pub(crate) scraping: Mutex<Option<Instant>>,
+    pub(crate) sums: parking_lot::Mutex<scrape::Sums>,
 }
 
 impl Web {

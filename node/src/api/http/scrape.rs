@@ -22,6 +22,13 @@ pub(super) type Labels<'a> = &'a [(&'static str, &'a str)];
 #[derive(Default)]
 pub(super) struct Scrape(BTreeMap<&'static str, Family>);
 
+/// Each counter that adds up servers: its sum at the last scrape, and what it has exported then.
+#[derive(Default)]
+pub(crate) struct Sums(BTreeMap<Series, (f64, f64)>);
+
+/// A metric's name, and the values of its labels.
+type Series = (&'static str, Box<[u8]>);
+
 struct Family {
     /// The label names in alphabetical order, each with its position in [`Labels`].
     labels: Vec<(&'static str, usize)>,
@@ -53,6 +60,31 @@ impl Scrape {
         } else {
             value
         };
+    }
+
+    /// Drops the gauges with the label `server`, and adds up such counters. A sum must not fall
+    /// when a server is removed, because Prometheus would take that for a restart.
+    pub(super) fn omit_servers(&mut self, sums: &mut Sums) {
+        let before = std::mem::take(&mut sums.0);
+        self.0.retain(|name, family| {
+            let Some(at) = family.labels.iter().position(|it| it.0 == "server") else {
+                return true;
+            };
+            family.labels.remove(at);
+            for (key, value) in std::mem::take(&mut family.series) {
+                let mut texts = Vec::from_iter(key.split_inclusive(|byte| *byte == END));
+                texts.remove(at);
+                *family.series.entry(texts.concat().into()).or_default() += value;
+            }
+            for (key, sum) in family.series.iter_mut().filter(|_| is_counter(name)) {
+                let key = (*name, key.clone());
+                let (last, exported) = before.get(&key).copied().unwrap_or_default();
+                let exported = exported + (*sum - last).max(0.0);
+                sums.0
+                    .insert(key, (std::mem::replace(sum, exported), exported));
+            }
+            is_counter(name)
+        });
     }
 
     /// Returns the text. `help` has a line for each metric, with its name and its description.
@@ -128,6 +160,23 @@ mod tests {
     use prometheus::{CounterVec, GaugeVec, Opts, Registry};
 
     use super::*;
+
+    #[test]
+    fn a_sum_of_servers_does_not_fall_when_one_is_removed() {
+        let mut sums = Sums::default();
+        for (counts, sum) in [(&[5_u32, 7][..], 12), (&[6], 12), (&[9], 15)] {
+            let mut scrape = Scrape::default();
+            for (server, count) in ["a", "b"].into_iter().zip(counts) {
+                let labels: Labels<'_> = &[("service", "web"), ("server", server)];
+                scrape.add("a_total", labels, *count);
+                scrape.add("b", labels, *count);
+            }
+            scrape.omit_servers(&mut sums);
+            let text = scrape.encode("").unwrap();
+            let samples = Vec::from_iter(text.lines().filter(|it| !it.starts_with('#')));
+            assert_eq!(samples, [format!("a_total{{service=\"web\"}} {sum}")]);
+        }
+    }
 
     #[test]
     fn a_scrape_has_the_lines_that_a_registry_would_give() {

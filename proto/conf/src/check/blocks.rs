@@ -219,6 +219,7 @@ impl<'a> Checker<'a> {
         let waits_for_log = self.reader.chosen("on-stall=", &options, &on_stall) == Some(true);
         let observe = [("layer4", true), ("none", false)];
         let passive_checks = self.reader.chosen("observe=", &options, &observe) != Some(false);
+        let logs_one_in = self.reader.value(&options, "log=", values::log_sample);
         let fallbacks = self.reader.value(&options, "fallback=", values::fallbacks);
         let backups = [("first", false), ("all", true)];
         let uses_all_backups = self.reader.choice("backups=", &options, &backups);
@@ -274,6 +275,7 @@ impl<'a> Checker<'a> {
             idle_timeout,
             waits_for_log,
             passive_checks,
+            logs_one_in,
             silent,
             tls,
             per_packet,

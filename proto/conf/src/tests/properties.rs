@@ -120,6 +120,7 @@ prop_compose! {
             name, protocol, ports, agent, check_port, sticky, slow_start,
             idle_timeout: slow_start.map(|it| 5 * it),
             waits_for_log: observed,
+            logs_one_in: max_per_client.map(|it| it % 3 + 1),
             scheduler, replication, persist, mask, on_down, tls, silent,
             fallbacks: Vec::new(), per_packet: per_packet && udp, max_per_client, agent_options,
         }

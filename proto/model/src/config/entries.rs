@@ -1,7 +1,8 @@
 //! The entries of the catalog: configuration versions, servers and virtual services.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
@@ -82,6 +83,11 @@ impl ServerEntry {
     /// Returns the address and port at which the server gets connections to `vip_port`.
     pub fn endpoint(&self, vip_port: u16) -> (IpAddr, u16) {
         (self.address, self.port.unwrap_or(vip_port))
+    }
+
+    /// Returns what the server sees instead of a client, given its connection's `source_port`.
+    pub fn translated(&self, source_port: Option<NonZeroU16>) -> Option<SocketAddr> {
+        Some((self.source?, source_port?.get()).into())
     }
 }
 

@@ -27,6 +27,7 @@ mod ipv6;
 mod lease;
 mod limits;
 mod local_delivery;
+mod log;
 mod nat;
 mod nat_ports;
 mod oracle;

@@ -61,8 +61,12 @@ impl CallLimits {
     pub(super) fn with_surcharge(self, path: &str) -> Self {
         let more = match path.rsplit('/').next() {
             Some("Trace" | "PreviewConfig") => 6 << 20,
-            Some("ListConnections" | "ListStickyClients" | "ChangeOwnServer") => 4 << 20,
-            Some("ListEvents" | "GetTraffic" | "GetReport" | "GetPart") => 1 << 20,
+            Some(
+                "ListConnections" | "ListStickyClients" | "ListTopClients" | "ChangeOwnServer",
+            ) => 4 << 20,
+            Some("FollowConnections" | "ListEvents" | "GetTraffic" | "GetReport" | "GetPart") => {
+                1 << 20
+            }
             _ => 0,
         };
         Self {

@@ -13,6 +13,7 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
         Role::Viewer,
         &[
             "ExplainServer",
+            "FollowConnections",
             "GetConfig",
             "GetCounters",
             "GetDigest",
@@ -22,6 +23,7 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
             "ListConnections",
             "ListEvents",
             "ListStickyClients",
+            "ListTopClients",
             "OpenConsole",
             "PreviewConfig",
             "Trace",

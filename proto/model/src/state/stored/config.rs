@@ -264,6 +264,7 @@ impl Stored for Service {
             idle_timeout,
             waits_for_log,
             passive_checks,
+            logs_one_in,
             silent,
             tls,
             per_packet,
@@ -293,6 +294,7 @@ impl Stored for Service {
             idle_timeout_ms: idle_timeout.map(millis),
             waits_for_log: *waits_for_log,
             no_passive_checks: !*passive_checks,
+            logs_one_in: *logs_one_in,
             check_port: check_port.map(Into::into),
             check_protocol: check_protocol.map(Named::to_number),
             checks: forms(checks),
@@ -339,6 +341,7 @@ impl Stored for Service {
             idle_timeout: form.idle_timeout_ms.map(Duration::from_millis),
             waits_for_log: form.waits_for_log,
             passive_checks: !form.no_passive_checks,
+            logs_one_in: form.logs_one_in,
             tls: form.tls.map(Named::from_number).transpose()?,
             check_port: form
                 .check_port
