@@ -48,7 +48,10 @@ fn the_curl_examples_of_the_documentation_work() {
     cluster.expect(&format!("timeout 2 {follow}"), "by alice (operator)");
     cluster.expect(token, "EndServers");
     let before = cluster.run_script("atm1", "atmctl config show 2>/dev/null");
-    let output = cluster.run_script("atm1", add_and_remove);
+    // No mail server runs here, so the new server is the last one of `smtp` until it is disabled.
+    let (add, remove) = add_and_remove.split_at(add_and_remove.rfind("curl").unwrap());
+    let disable = "atmctl server disable --force 10.1.0.13 >/dev/null 2>&1";
+    let output = cluster.run_script("atm1", &format!("{add}{disable}\n{remove}"));
     let results = output.lines().map(serde_json::from_str::<Value>);
     let versions = results.map(|it| it.expect(&output)["result"]["version"].as_u64());
     assert_eq!(Vec::from_iter(versions), [Some(2), Some(3)], "{output}");

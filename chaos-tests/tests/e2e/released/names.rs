@@ -49,8 +49,11 @@ fn commands(path: &[&str]) -> Vec<String> {
     let mut found: Vec<_> = own_options
         .map(|option| format!("{command} {option}"))
         .collect();
-    let lines = own.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let below = lines.map_while(|line| line.split_whitespace().next());
+    // The commands are listed between the usage and the options, under one or more headings.
+    let lines = own.lines().skip_while(|line| !line.starts_with("Usage:"));
+    let lines = lines.take_while(|line| !line.to_lowercase().ends_with("options:"));
+    let below = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let below = below.filter(|name| name.starts_with(char::is_lowercase));
     for name in below.filter(|name| *name != "help") {
         found.extend(commands(&[path, &[name]].concat()));
     }
