@@ -362,7 +362,8 @@ mod tests {
             .check(&farm.specs[0], &mut farm.histories[0])
             .await;
         let why = outcome.unwrap_err().reason().to_string();
-        assert_eq!(why, format!("{name}: connection refused"));
+        let expected = format!("{name}: connection refused, unlike another server");
+        assert_eq!(why, expected);
         assert_eq!(farm.round().await, [false, true]);
         drop(two);
         assert_eq!(farm.round().await, [false, true]);
