@@ -14,12 +14,13 @@
 //!
 //! The last two do not hold under [gray](Severity::Gray) faults. The liveness mode judges those.
 
-use model::ids::Epoch;
+use std::collections::BTreeSet;
+
+use model::ids::{Epoch, VirtualServiceId};
 use model::notes::Item;
 use model::state::State;
-use node::AtmView;
 
-use super::tables::record;
+use super::tables::{key, record};
 use super::{Atm, Cluster, World};
 use crate::checker::{Checker, Held, NO_GAP, TAKEOVER};
 use crate::configuration::{self, HEARTBEAT_MS};
@@ -58,6 +59,8 @@ struct AtmHistory {
     active_since: Option<u64>,
     /// Set from the end of its process until a checkpoint has refilled its notebook.
     has_forgotten: bool,
+    /// The services with notes that this checkpoint has left out, because they had no owner.
+    unfilled: BTreeSet<VirtualServiceId>,
     /// The time until which a local fault may stop the ATM from serving.
     disturbed_until: u64,
     /// Whether the tie-breaker has failed and the ATM may not have detected its recovery yet.
@@ -250,13 +253,36 @@ impl World<'_> {
         }
     }
 
+    /// Follows which notes an ATM lacks after a restart.
+    fn follow_notebook(&mut self, atm: usize) {
+        let history = &mut self.promises.atms[atm];
+        let Some(view) = self.cluster.view(atm) else {
+            history.has_forgotten = true;
+            return;
+        };
+        if !history.has_forgotten && history.unfilled.is_empty() {
+            return;
+        }
+        for (item, _) in view.notes() {
+            let Item::Mark(_, marked) = item else {
+                continue;
+            };
+            if std::mem::take(&mut history.has_forgotten) {
+                let views = (0..self.cluster.atms.len()).filter_map(|it| self.cluster.view(it));
+                let notes = views.flat_map(|it| it.notes()).flat_map(|it| match it.0 {
+                    Item::Page(_, notes) => notes,
+                    Item::Mark(..) => Vec::new(),
+                });
+                history.unfilled = notes.map(|it| it.key.service).collect();
+            }
+            history.unfilled.retain(|it| !marked.contains(it));
+        }
+    }
+
     /// Abandons the connections that may be lost, and notes those that have been replicated.
     fn follow_connections(&mut self, held: &[Held]) {
         for atm in 0..self.cluster.atms.len() {
-            let has_mark = |it: AtmView| it.notes().iter().any(|it| matches!(it.0, Item::Mark(..)));
-            let has_forgotten = &mut self.promises.atms[atm].has_forgotten;
-            *has_forgotten =
-                (self.cluster.view(atm)).is_none_or(|it| *has_forgotten && !has_mark(it));
+            self.follow_notebook(atm);
             let Some(view) = self.cluster.view(atm) else {
                 self.connections.abandon(|_, only_at| only_at == Some(atm));
                 continue;
@@ -278,24 +304,36 @@ impl World<'_> {
                     .abandon(|_, only_at| only_at.is_some_and(is_other));
             }
             // An ATM that takes over alone asks nobody, although a partition may just have ended.
-            let is_out = |other: &usize| {
-                self.promises.atms[*other].has_forgotten
-                    || (begins && view.is_alone() && *other != atm)
-                    || !self.cluster.is_running(*other)
-                    || !self.cluster.faults.are_connected(atm, *other)
+            let histories = &self.promises.atms;
+            let is_out = |other: usize, service: Option<VirtualServiceId>| {
+                histories[other].has_forgotten
+                    || service.is_some_and(|it| histories[other].unfilled.contains(&it))
+                    || (begins && view.is_alone() && other != atm)
+                    || !self.cluster.is_running(other)
+                    || !self.cluster.faults.are_connected(atm, other)
             };
             // P2 covers the loss of a minority, and beyond that only what the disks have.
-            let out = (0..self.cluster.atms.len()).filter(is_out).count();
-            let lacks_notes = out * 2 > self.cluster.atms[atm].voters().len();
+            let voters = self.cluster.atms[atm].voters().len();
+            let lacks_notes = |service| {
+                let out = (0..histories.len()).filter(|it| is_out(*it, service));
+                out.count() * 2 > voters
+            };
             let has_third_vote = self.cluster.shape.has_tie_breaker && !self.cluster.is_pair();
             let may_collect = may_lag || self.cluster.shape.needs_node_leases();
-            if (may_collect && lacks_notes) || (may_lag && view.is_alone() && has_third_vote) {
+            let lacks_all = (may_collect && lacks_notes(None))
+                || (may_lag && view.is_alone() && has_third_vote);
+            let unfilled = histories.iter().flat_map(|it| &it.unfilled);
+            let lacking =
+                Vec::from_iter(unfilled.filter(|it| may_collect && lacks_notes(Some(**it))));
+            if lacks_all || !lacking.is_empty() {
                 view.state_in_use(|state| {
                     self.connections.abandon(|it, _| {
                         // A record may belong to the previous connection, or to an earlier SYN.
                         let may_lack =
                             it.reuses_port || it.has_retried || record(state, it).is_none();
                         may_lack
+                            && (lacks_all
+                                || key(state, it).is_some_and(|it| lacking.contains(&&it.service)))
                             && self.tables.route(state, it)
                                 != Some(configuration::server(it.server).into())
                     });

@@ -286,7 +286,7 @@ fn notes(cluster: &Cluster, active: usize) -> Notes {
     notes.map(|it| (it.key, it.binding.server)).collect()
 }
 
-fn key(state: &State, connection: Acknowledged) -> Option<ConnectionKey> {
+pub(super) fn key(state: &State, connection: Acknowledged) -> Option<ConnectionKey> {
     Some(ConnectionKey {
         client: connection.client.0.into(),
         port: connection.client.1,
