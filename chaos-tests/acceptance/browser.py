@@ -31,6 +31,20 @@ return [...document.querySelectorAll("body *")].filter((node) => {
 }).map((node) => node.outerHTML);
 """
 
+# Returns the words of ordinary length that are split across lines.
+FIND_BROKEN_WORDS = r"""
+const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+const [range, broken] = [new Range(), []];
+while (texts.nextNode()) {
+  for (const { 0: word, index } of texts.currentNode.data.matchAll(/\b[a-z]{2,12}\b/gi)) {
+    range.setStart(texts.currentNode, index);
+    range.setEnd(texts.currentNode, index + word.length);
+    if (new Set([...range.getClientRects()].map((it) => it.top)).size > 1) broken.push(word);
+  }
+}
+return broken;
+"""
+
 
 class Browser(webdriver.Chrome):
     """Keeps its files in `home`. `certificate` is a PKCS #12 file and its password."""
@@ -111,6 +125,9 @@ class Browser(webdriver.Chrome):
 
     def faint_texts(self):
         return self.execute_script(FIND_FAINT_TEXTS)
+
+    def broken_words(self):
+        return self.execute_script(FIND_BROKEN_WORDS)
 
     def script_errors(self):
         """Returns the exceptions and security policy violations since the last call."""

@@ -61,7 +61,6 @@ VIEWS = ("Overview", "Services", "Servers", "Connections", "Events", "Configurat
 MARKUP = "<img src=x onerror=alert>"
 ACTIONS = ".bar :not(#connection-pages) > button:not(.toggle), #summary button"
 FLOWING = r"^[1-9][\d.K]*/s"
-CONNECTIONS_PER_PAGE = 100
 
 
 class MailServer(socketserver.ThreadingTCPServer):
@@ -190,14 +189,6 @@ class Console(unittest.TestCase):
         self.servers[name].greeting = MailServer.greeting
         wait_for(f"{name} to be up", lambda: self.offer(name)["healthy"])
 
-    def expect_connection(self, pattern):
-        """Pages through the connections until one matches. Most of the entries are closed."""
-        for first in itertools.count(1, CONNECTIONS_PER_PAGE):
-            self.page.expect("#connection-pages", f"^{first:,} to ")
-            if re.search(pattern, self.page.texts("#connection-list")[0]):
-                return
-            self.page.click("#connection-pages", "Next")
-
     def restart(self, atm):
         self.lab.fault("restart", atm)
         self.lab.active(asking=atm)
@@ -254,8 +245,11 @@ class Console(unittest.TestCase):
         page.expect("#tree", r"(?s)smtp(?!.*serv2).*serv1")
         wait_for("a link", lambda: page.find("#tree .member [href^='#connections']").click() or 1,
                  ignoring=[WebDriverException])
-        self.expect_connection(r"10.1.0.100:25\s+smtp \(tcp\)\s+serv1\s+established")
+        page.expect("#connection-list", r"10.1.0.100:25\s+smtp \(tcp\)\s+serv1\s+established")
         self.assertNotIn("serv2", page.texts("#connection-list")[0])
+        self.assertNotIn("closing", page.texts("#connection-list")[0])
+        page.find("[name=states]").send_keys(Keys.CONTROL, "a", Keys.NULL, "closing", Keys.ENTER)
+        page.expect("#connection-list", r"(?s)^(?!.*established).*closing")
         page.find("[name=client]").send_keys("nonsense", Keys.ENTER)
         page.expect("#connection-list .bad", "client")
 
@@ -352,6 +346,20 @@ class Console(unittest.TestCase):
             self.submit("Set weight", weight=typed)
             self.assertEqual(self.offer("serv3")["weight"], weight)
 
+    def test_weight_dialog_shows_the_present_weight(self):
+        page = self.sign_in("operator", "Servers")
+        page.click("#server-serv1", "Weight")
+        page.expect("dialog", "Present weight: smtp 2")
+
+    def test_focus_stays_with_its_server_when_the_order_changes(self):
+        page = self.sign_in("operator", "Servers")
+        page.tab_to("Drain")
+        self.addCleanup(self.heal_server, "serv2")
+        self.servers["serv2"].greeting = "421 mail queue is full"
+        page.expect("#server-list", "(?s)serv2.*queue is full.*serv1")
+        page.press(Keys.ENTER)
+        page.expect("dialog h2", "Drain serv1")
+
     def test_order_does_not_overrule_one_given_meanwhile(self):
         page = self.sign_in("operator", "Servers")
         page.click("#server-serv3", "Drain")
@@ -418,6 +426,11 @@ class Console(unittest.TestCase):
             if at_once:
                 page.click("#unconfirmed", "Revert now")
             page.expect_none("#unconfirmed")
+            if at_once:
+                page.expect_none("#reverted")
+            else:
+                page.expect("#reverted", r"Reverted at \d.*nobody confirmed")
+                page.photograph("reverted")
             self.assertEqual(self.offer("serv1")["weight"], 2)
 
     def test_draft_does_not_overwrite_a_newer_version(self):
@@ -446,6 +459,17 @@ class Console(unittest.TestCase):
         page.expect("#sign-in", "session has ended")
         self.sign_in("admin", "Configuration")
         page.expect(".diff .good", "smtp/3")
+
+    def test_draft_is_not_shown_to_the_next_user(self):
+        for signs_out, role in [(True, "admin"), (False, "viewer")]:
+            page = self.sign_in("admin", "Configuration")
+            self.edit("smtp/2", "smtp/3")
+            if signs_out:
+                page.click("#who", "Sign out")
+                page.expect("#refusal", "signed out")
+            self.sign_in(role, "Configuration")
+            page.expect("#who", role)
+            wait_for("the configuration in force", lambda: self.draft() == CONF)
 
     def test_silent_atm_is_not_shown_as_well(self):
         page = self.sign_in("operator")
@@ -494,6 +518,16 @@ class Console(unittest.TestCase):
                 page.photograph(f"{view.lower()}-{width}-{scheme}")
                 self.assertEqual(page.faint_texts(), [])
                 self.assertEqual(page.find("html").get_property("scrollWidth"), width)
+
+    def test_views_keep_words_whole_at_each_width(self):
+        page = self.sign_in("admin")
+        self.break_server("serv3")
+        for width, view in itertools.product((1024, 1280, 1920), VIEWS):
+            with self.subTest(width=width, view=view):
+                page.emulate(width)
+                self.go_to(view)
+                page.photograph(f"{view.lower()}-{width}-light")
+                self.assertEqual(page.broken_words(), [])
 
     def test_widest_name_fits_a_phone(self):
         """https://github.com/hashicorp/consul/issues/2606"""

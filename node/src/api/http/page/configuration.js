@@ -8,6 +8,7 @@ const TYPING_PAUSE_MS = 400;
 const DIFF_CELLS_MAX = 4_000_000;
 
 feeds.configuration = async () => {
+  if (state.config && !hasRole("admin") && isEdited()) state.config = null; // Another user's draft.
   if (state.config && (!isOutdated() || isEdited())) return;
   const config = await call("GetConfig", { local: true });
   if (!isEdited()) startEditing(config);
@@ -36,6 +37,7 @@ function scheduleCheck() {
 const newVersion = () => ({ source: editor.value, from_version: state.config.from, force: true });
 
 async function checkSource() {
+  if (!isEdited()) return; // The user has signed out meanwhile.
   const source = editor.value;
   const check = await call("ApplyConfig", { ...newVersion(), dry_run: true })
     .catch((error) => ({ error }));
@@ -46,12 +48,23 @@ async function checkSource() {
 }
 
 export function renderConfiguration() {
-  if (!state.config) return;
-  editor.readOnly = !hasRole("admin");
+  editor.readOnly = !state.config || !hasRole("admin");
+  if (!state.config) {
+    editor.value = "";
+    return show("#review");
+  }
   show("#version", `version ${state.config.version}`, isEdited() && ", edited",
     editor.readOnly && " · only an admin may change it");
   show("#gutter", editor.value.split("\n").map((_, i) => i + 1).join("\n"));
-  show("#review", hasRole("admin") && changesCard(), versionsCard());
+  show("#review", revertedBanner(), hasRole("admin") && changesCard(), versionsCard());
+}
+
+/** Says why the text has changed, until the next version is applied. */
+function revertedBanner() {
+  const last = state.events.findLast(({ kind }) => kind.startsWith("config-"));
+  return last?.kind === "config-reverted" && el("div.banner.warn", { id: "reverted" },
+    el("p", el("strong", { role: "alert" }, `Reverted at ${formatTime(last.at_unix_ms)}: `),
+      last.text));
 }
 
 function changesCard() {

@@ -9,6 +9,9 @@ const PAGE_LENGTH = 100;
 
 const STATE_TONES = { established: "good", pending: "warn", "half-open": "warn", reset: "bad" };
 
+/** The states that count as a server's connections. The filter calls them "live". */
+const LIVE_STATES = ["pending", "half-open", "exchange", "established", "inherited", "silent"];
+
 /** The tokens that led to the current page, and that page or its error. */
 let list = { tokens: [], page: null, error: null };
 
@@ -18,7 +21,9 @@ const readFilter = () => Object.fromEntries(
 export async function loadConnections(tokens = []) {
   const filter = readFilter();
   const loading = (list = { ...list, tokens, isLoading: true });
-  const request = { ...filter, limit: PAGE_LENGTH, page_token: tokens.at(-1) };
+  const states = filter.states.split(/[\s,]+/).filter(Boolean)
+    .flatMap((word) => (word === "live" ? LIVE_STATES : word));
+  const request = { ...filter, states, limit: PAGE_LENGTH, page_token: tokens.at(-1) };
   let [page, error] = [null, null];
   try {
     const messages = await callStream("ListConnections", request);

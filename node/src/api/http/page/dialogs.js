@@ -1,7 +1,7 @@
 // The dialogs that explain a server, or ask before they change the cluster.
 
-import { judgeAtm, leaseHolder } from "./cluster.js";
-import { $, badge, el, formatDuration, note, plural, showToast } from "./elements.js";
+import { cluster, hasOnlyFloating, judgeAtm, leaseHolder } from "./cluster.js";
+import { $, badge, el, formatDuration, listSome, note, plural, showToast } from "./elements.js";
 import { call, change, redraw, state } from "./session.js";
 
 const EFFECT_TONES = { none: "good", limits: "warn", blocks: "bad" };
@@ -72,9 +72,11 @@ export function askEnable(server) {
 
 export function askWeight(server) {
   const input = el("input", { name: "weight", type: "number", min: 0, max: 65535 });
-  askAdminState(server, `Weight of ${server.name}`, "Set weight",
+  const present = server.services.map(({ name, weight }) => `${name} ${weight}`);
+  askAdminState(server, `Weight of ${server.name}`, "Set weight", [
+    note(`Present weight: ${listSome(present)}`),
     el("label", "Weight (leave empty for the configured weight)", input),
-    ({ weight }) => ({ action: "weight", weight: weight === "" ? null : Number(weight) }));
+  ], ({ weight }) => ({ action: "weight", weight: weight === "" ? null : Number(weight) }));
 }
 
 export function successors() {
@@ -85,8 +87,11 @@ export function successors() {
 export function askSwitchover() {
   const { active, epoch } = state.status;
   const names = successors().map(({ name }) => [name, name]);
+  const floating = cluster().vips.filter((vip) => vip.floating?.holder === active);
   ask(`Switch over from ${active}`, "Switch over", [
-    note("Another ATM becomes active. Existing connections are kept."),
+    note("Another ATM becomes active.", !hasOnlyFloating() && " Balanced connections are kept."),
+    floating.length > 0 && el("p.warn", `Clients of the programs on ${active} must reconnect to `,
+      listSome(floating.map(({ name }) => name)), "."),
     choice("To", "to", [["", "The backup that is most up to date"], ...names]),
   ], async (values) => {
     const { to, elapsed_ms } = await change("Switchover", { ...values, epoch });

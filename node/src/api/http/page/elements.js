@@ -31,20 +31,32 @@ export function el(selector, ...children) {
 
 /** Fills an element. It changes only what differs, so that focus and selection stay. */
 export function show(selector, ...children) {
+  const focused = document.activeElement;
   patchChildren($(selector), el("div", children));
+  // An element that was moved has lost the focus.
+  if (focused !== document.activeElement) focused.focus({ preventScroll: true });
 }
 
+/** An element with an ID is reused only for that ID, so a button never changes its subject. */
 function patchChildren(parent, model) {
-  const present = [...parent.childNodes];
-  const wanted = [...model.childNodes];
-  wanted.forEach((node, i) => (present[i] ? patchNode(present[i], node) : parent.append(node)));
-  present.slice(wanted.length).forEach((node) => node.remove());
+  const spare = new Map();
+  const spareLike = ({ nodeName, id = "" }) => {
+    const key = `${nodeName} ${id}`;
+    return spare.get(key) ?? spare.set(key, []).get(key);
+  };
+  parent.childNodes.forEach((node) => spareLike(node).push(node));
+  const nodes = [...model.childNodes].map((it) => patchNode(spareLike(it).shift(), it));
+  [...spare.values()].flat().forEach((node) => node.remove());
+  let next = parent.firstChild;
+  for (const node of nodes) {
+    if (node === next) next = next.nextSibling;
+    else parent.insertBefore(node, next);
+  }
 }
 
 function patchNode(node, model) {
-  if (node.nodeName !== model.nodeName) {
-    node.replaceWith(model);
-  } else if (node instanceof Text) {
+  if (!node) return model;
+  if (node instanceof Text) {
     if (node.data !== model.data) node.data = model.data;
   } else {
     for (const name of node.getAttributeNames()) {
@@ -56,6 +68,7 @@ function patchNode(node, model) {
     node.onclick = model.onclick;
     patchChildren(node, model);
   }
+  return node;
 }
 
 export const note = (...text) => el("p.note", text);

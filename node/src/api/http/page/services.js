@@ -133,7 +133,7 @@ function vipRows(vip, open) {
   const isRepeated = open && services.some((service) => service.reason === vip.reason);
   const judged = isRepeated ? { ...vip, reason: "" } : vip;
   const [shown, more] = limit(name, open ? problemsFirst(services) : [], SERVICES_FIRST, "service");
-  return el("tbody", { "data-vip": name },
+  return el("tbody", { id: `tree-${host}-${name}`, "data-vip": name },
     treeRow("vip", title, judged, "", formatCount(connections)),
     shown.map(serviceRows),
     more && el("tr.service", el("td", { colspan: TREE_HEADS.length }, more)));
@@ -176,7 +176,8 @@ function judgeMember(service, member) {
 }
 
 function connectionsLink(count, fields) {
-  return count > 0 ? viewLink("connections", fields, formatCount(count)) : "0";
+  const live = { ...fields, states: "live" };
+  return count > 0 ? viewLink("connections", live, formatCount(count)) : "0";
 }
 
 // ---- Servers

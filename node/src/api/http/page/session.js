@@ -137,7 +137,8 @@ export async function signOut() {
 }
 
 function forgetCluster() {
-  Object.assign(state, { status: null, failures: {}, refusal: "You have signed out." });
+  const refusal = "You have signed out.";
+  Object.assign(state, { status: null, config: null, failures: {}, refusal });
   redraw();
 }
 
