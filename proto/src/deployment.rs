@@ -139,7 +139,8 @@ impl GetStatusResponse {
 
 impl crate::admin::v1::GetStatusResponse {
     /// Counts `server` in `leaving` for each service whose new connections it takes. Returns a
-    /// service, as `NAME at VIP`, that would then have no server left. The status must list members.
+    /// service, as `NAME at VIP`, that would then have no server left. The status must list
+    /// members.
     pub fn count_leaving(
         &self,
         server: &str,
