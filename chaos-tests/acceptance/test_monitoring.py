@@ -364,11 +364,14 @@ class Output(Scene):
         lines = "TieBreaker 10.1.0.11\nTrack process atmd\nEndAtmPool"
         part = "Part k8s\nAddresses 10.1.0.200\nServerNetwork 10.1.0.16/28\nEndPart\n"
         self.lab.apply(CONF.replace("EndAtmPool", lines) + part)
-        # The drain makes a problem, so that `atm_problem` is exported.
         self.lab.atmctl("atm1", "server", "drain", "serv2")
         for _ in range(4):
             self.lab.connect()
             self.wait_for_scrapes(1)
+        # A failed server is a problem, so that `atm_problem` is exported.
+        self.lab.stop_echo("serv1")
+        wait_for("a problem", lambda: "\natm_problem{" in self.get("atm1", "/metrics")[1])
+        self.wait_for_scrapes(2)
 
         series = self.check_series()
         files = RULES.read_text() + DASHBOARD.read_text()
@@ -387,13 +390,14 @@ class Output(Scene):
                     queries.append(f"({query}) unless on ({label}) vector(1)")
         self.judge({f"group({query})": ["{}"] for query in queries})
 
+        self.lab.start_echo("serv1")
         self.lab.atmctl("atm1", "server", "enable", "serv2")
         self.lab.apply(ECMP_CONF)
         for name in ["atm_address_served", "atm_bgp_session_up", "atm_service_orphans"]:
             wait_for(name, lambda: any(self.read(atm, name) for atm in self.lab.atms))
         exported = {re.sub(r'="[^"]*"', "", name) for name in series | self.check_series()}
         page = (ROOT / "docs/operations/counters.md").read_text()
-        self.assertEqual(set(re.findall(r"^\| `(atm_.*?)`", page, re.M)), exported)
+        self.assertEqual(set(re.findall(r"^\| `((?:atm|process)_.*?)`", page, re.M)), exported)
 
     def test_the_page_opens_the_port_to_other_hosts(self):
         setting, prometheus = read_blocks(PAGE, "Prometheus")
