@@ -93,7 +93,7 @@ pub struct Settings {
     /// The log filter, in the syntax of tracing's `EnvFilter`.
     pub log: String,
     pub log_format: LogFormat,
-    /// Where the connections of services with `log=` are written.
+    /// The destination of the connection log, for services with `log=`.
     pub connection_log: LogDestination,
     /// The session for addresses with `announce=bgp`.
     pub bgp: BgpSettings,

@@ -67,7 +67,7 @@ pub struct LogLine {
     pub ending: Ending,
     /// Set if it may have begun before `start`, at another ATM.
     pub is_inherited: bool,
-    /// What the client had sent and acknowledged at its FIN, if that is known.
+    /// The bytes that the client had sent and acknowledged at its FIN, if they are known.
     pub bytes: Option<(u32, u32)>,
 }
 
@@ -78,7 +78,7 @@ pub struct LogLines {
     pub dropped: u64,
 }
 
-/// What a line needs to know of an open connection, beyond its entry.
+/// The details of an open connection that its log line needs and its entry lacks.
 #[derive(Clone, Copy, Debug)]
 struct Story {
     start: Instant,
