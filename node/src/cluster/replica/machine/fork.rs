@@ -18,7 +18,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tracing::{info, warn};
 
 use super::{Delivery, StateMachine, index};
-use crate::cluster::raft::{LogStore, snapshot_file};
+use crate::cluster::raft::{Entry, LogStore, snapshot_file};
 use crate::host;
 use crate::host::workers::may_block;
 
@@ -81,7 +81,7 @@ impl StateMachine {
         if self.is_forked() {
             return Ok(());
         }
-        let (mut state, applied) = {
+        let (base, applied) = {
             let core = self.core();
             (core.state.clone(), core.applied)
         };
@@ -94,23 +94,8 @@ impl StateMachine {
             return Err(io::Error::other("a snapshot is being installed"));
         }
         // Decode the whole log tail before delivering anything to the data plane.
-        let (mut deliveries, is_replaying) = (Vec::new(), self.is_replaying());
-        for entry in tail {
-            match entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Membership(membership) => {
-                    state.set_members(&membership.nodes().map(|(id, _)| NodeId(*id)).collect());
-                }
-                EntryPayload::Normal(stored) => {
-                    let command = Command::decode(&stored.0).map_err(io::Error::other)?;
-                    let response = match own.is_some() && epoch_of(&command) == own {
-                        true => Fork::apply_in_doubt(&mut state, command),
-                        false => state.apply(command),
-                    };
-                    deliveries.extend((!is_replaying).then(|| Delivery::after(&response, &state)));
-                }
-            }
-        }
+        let is_replaying = self.is_replaying();
+        let (state, mut deliveries) = apply_tail(&base, &tail, own, !is_replaying)?;
         let mut fork = Fork::new(state);
         if fork.restore(&self.shared.forking.saved.borrow()) {
             info!("restored the admin states that were set while alone");
@@ -262,6 +247,38 @@ impl StateMachine {
     }
 }
 
+/// Returns the state after `tail` and, if they are `wanted`, the deliveries of its entries.
+fn apply_tail(
+    base: &State,
+    tail: &[Entry],
+    own: Option<Epoch>,
+    wanted: bool,
+) -> io::Result<(State, Vec<Delivery>)> {
+    let (mut state, mut deliveries) = (base.clone(), Vec::new());
+    for entry in tail {
+        match &entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Membership(membership) => {
+                state.set_members(&membership.nodes().map(|(id, _)| NodeId(*id)).collect());
+            }
+            EntryPayload::Normal(stored) => {
+                let command = Command::decode(&stored.0).map_err(io::Error::other)?;
+                let response = match own.is_some() && epoch_of(&command) == own {
+                    true => Fork::apply_in_doubt(&mut state, command),
+                    false => state.apply(command),
+                };
+                deliveries.extend(wanted.then(|| Delivery::after(&response, &state)));
+            }
+        }
+    }
+    // An entry in doubt may free an ID that a later configuration takes. Notes name servers and
+    // services by their IDs, so the fork must give out the same ones as the log.
+    match own.is_some() && state.generation() != base.generation() {
+        true => apply_tail(base, tail, None, wanted),
+        false => Ok((state, deliveries)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -272,11 +289,13 @@ mod tests {
     use model::connections::{ConnectionChange, ConnectionKey};
     use model::health::{AdminState, HOST, Mode, OverrideKey};
     use model::ids::{Epoch, ServerId, VirtualServiceId};
+    use model::level::Level;
+    use model::state::MemberEntry;
     use openraft::storage::{IOFlushed, RaftLogStorage as _, RaftSnapshotBuilder as _};
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
     use super::*;
-    use crate::cluster::raft::{Entry, LogId};
+    use crate::cluster::raft::LogId;
     use crate::cluster::replica::Applied;
     use crate::host::Linux;
 
@@ -327,6 +346,57 @@ mod tests {
         )
     }
 
+    fn begin() -> Control {
+        Control::BeginEpoch {
+            node: NodeId(1),
+            name: "10.0.0.1".into(),
+            term: 1,
+            lease: Duration::from_secs(1),
+            above: Default::default(),
+        }
+    }
+
+    fn entries(machine: &StateMachine, commands: &[Command]) -> Vec<Entry> {
+        let entries = (0..).zip(commands).map(|(index, command)| {
+            let id = LogId::new(CommittedLeaderId::new(1), index);
+            Entry::new(id, EntryPayload::Normal(machine.stored(command)))
+        });
+        entries.collect()
+    }
+
+    #[tokio::test]
+    async fn a_fork_gives_a_new_server_the_id_that_the_log_gives_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let packets = Arc::new(Ports::default());
+        let machine = StateMachine::open(directory.path(), None, packets, Arc::new(Linux));
+        let machine = machine.await.unwrap();
+        let config = |address: &str| {
+            let file = FILE.replace("10.0.0.11", address);
+            let file = file.replace("connect", "connect scheduler=wrr");
+            Control::apply_text(file, BTreeMap::new(), None, "root").unwrap()
+        };
+        let member = MemberEntry {
+            reads: Level::THIRD,
+            ..MemberEntry::default()
+        };
+        let node = NodeId(1);
+        let register = Control::Register { node, member };
+        let mut base = State::default();
+        for control in [config("10.0.0.11"), register, begin(), config("10.0.0.12")] {
+            base.apply(Command::Control(control));
+        }
+        let epoch = base.leader_epoch().unwrap().epoch;
+        let settle = ConnectionChange::Settle(VirtualServiceId(1), 1000);
+        let settle = Command::connections(epoch, vec![settle]);
+        let tail = entries(&machine, &[settle, Command::Control(config("10.0.0.13"))]);
+        let address = |tail| {
+            let (state, _) = apply_tail(&base, tail, Some(epoch), false).unwrap();
+            state.servers()[&ServerId(1)].address.to_string()
+        };
+        assert_eq!(address(&tail[..1]), "10.0.0.11", "the Settle is in doubt");
+        assert_eq!(address(&tail), "10.0.0.13");
+    }
+
     #[tokio::test]
     async fn a_fork_has_the_tail_of_the_log_and_stays_out_of_snapshots() {
         let directory = tempfile::tempdir().unwrap();
@@ -337,20 +407,8 @@ mod tests {
         let packets = Arc::new(Ports::default());
         let machine = start(None, Arc::clone(&packets)).await;
         let config = Control::apply_text(FILE, BTreeMap::new(), None, "root").unwrap();
-        let begin = Control::BeginEpoch {
-            node: NodeId(1),
-            name: "10.0.0.1".into(),
-            term: 1,
-            lease: Duration::from_secs(1),
-            above: Default::default(),
-        };
-        let [config, begin] = [config, begin].map(Command::Control);
-        let log = (0..).zip([config, begin, open(1), open(2), open(9)]);
-        let log = log.map(|(index, command)| {
-            let id = LogId::new(CommittedLeaderId::new(1), index);
-            Entry::new(id, EntryPayload::Normal(machine.stored(&command)))
-        });
-        let log: Vec<Entry> = log.collect();
+        let [config, begin] = [config, begin()].map(Command::Control);
+        let log = entries(&machine, &[config, begin, open(1), open(2), open(9)]);
         let mut store = LogStore::open(&Linux, &directory.path().join("log")).unwrap();
         let stored = store.append(log[..4].to_vec(), IOFlushed::noop());
         stored.await.unwrap();
