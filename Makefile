@@ -172,7 +172,7 @@ accept-connections = export ATM_QUIET_SECONDS=$(QUIET); $(call accept,nginx dnsm
   dovecot-imapd postgresql mosquitto mosquitto-clients,connections)
 accept-notify = $(call accept,python3-aiosmtpd,notify)
 accept-console = $(call accept,routing browser libnss3-tools openssl,\
-  console console_size console_routed console_pair)
+  console console_size console_routed console_pair console_states)
 accept-monitoring = export ATM_QUIET_SECONDS=$(QUIET); $(call accept,prometheus faketime,monitoring)
 accept-package = $(call accept,machines rpm-tools prometheus man-db lintian browser \
   python3-aiosmtpd,package host_updates)

@@ -20,7 +20,7 @@ from lab import PROGRAMS, ROOT, TARGET, run, wait_for
 
 IMAGE = TARGET / "debian-12"
 CACHED = ("iproute2 nftables procps dbus curl jq python3 keepalived haproxy rpm "
-          "openssh-server python3-apt ufw firewalld netbase fail2ban")
+          "openssh-server python3-apt ufw firewalld netbase fail2ban logrotate")
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
 FILE = "/etc/clusterserver/clusterserver.conf"
 SETTINGS = "/etc/clusterserver/atmd.toml"

@@ -294,7 +294,7 @@ class Console(unittest.TestCase):
 
     def test_overview_shows_the_traffic(self):
         page = self.sign_in("viewer")
-        page.expect("#summary", rf"{self.active} is active\s+Configuration version [1-9]")
+        page.expect("#summary", rf"{self.active} is active · Configuration version [1-9]")
         for node in (self.lab.vips[0], self.active, *SERVERS):
             page.expect(f"#lines .accent[data-to='{node}']", FLOWING)
         page.expect("#connections", r"live [1-9]\d\s+new per second [1-9]")
@@ -489,7 +489,7 @@ class Console(unittest.TestCase):
         self.lab.fault("cut-peers", self.backup)
         self.addCleanup(self.lab.fault, "heal", self.backup)
         page.expect("#summary", "No ATM is known to be active")
-        page.expect("#nodes .bad", self.lab.vips[0])
+        page.expect("[id^=vip-]", "unknown")
         page.expect("#notices", "2 of 3 ATMs cannot be reached")
 
     def test_failover_is_seen_live(self):

@@ -45,7 +45,7 @@ class Pair(unittest.TestCase):
         listeners["atm1"].close()
         page.expect("#checks tbody tr:nth-child(1)", r"(?s)fault.*tcp:80\s+down")
         page.expect("#addresses", r"(?s)10.1.0.2\s+tcp 80")
-        page.expect("#moves", r"active\s+10.1.0.2")
+        page.expect("#moves", r"switchover\s+10.1.0.1 to 10.1.0.2")
         self.assertEqual(page.script_errors(), [])
 
 

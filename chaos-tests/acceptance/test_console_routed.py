@@ -62,7 +62,7 @@ class Routed(unittest.TestCase):
                         r"(?s)[1-9]\d? %.*10.1.0.100.*established.*10.1.0.100/32")
             page.expect(f"#lines [data-to='10.1.{row}.1']", FLOWING)
         page.expect("#atms tbody tr:nth-child(3)", r"(?s)10.1.0.101\s.*10.1.0.101/32")
-        page.expect("#failover", "took")
+        page.expect("#failover", "None since|took")
         page.photograph("routed")
         page.click("nav", "Connections")
         page.expect("#connection-list", r"established.*10.1.[123].1")

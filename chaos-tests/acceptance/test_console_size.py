@@ -100,7 +100,7 @@ class Size(unittest.TestCase):
         page.click("#server-list", "Show more")
         page.expect("#server-list", "50 of 1,000")
         page.click("nav", "Services")
-        page.expect("#tree tbody:first-of-type", "(?s)shop255.*no server")
+        page.expect("#tree tbody:first-of-type", "(?s)shop255.*no-server")
         page.find("#services-search").send_keys("app997")
         page.expect("#tree", "(?s)shop229.*app997")
         self.assertEqual(len(page.texts("#tree .vip, #tree .member")), 2)

@@ -233,6 +233,27 @@ class OneHost(unittest.TestCase):
         host.sh(documented("Purge"))
         self.assertEqual(host.sh("ls /var/lib/atmd"), "")
 
+    def test_connections_are_logged_across_a_rotation_and_to_the_journal(self):
+        host, log = self.host, "/var/log/atmd/connections.log"
+        host.path("/root/farm.conf").write_text(configuration(1).replace("http", "http log=all"))
+        serve(self.lab, "atm1", self.lab.scratch)
+        host.sh(f"{documented('Install it')}\natmctl init --config farm.conf")
+
+        def expect_line(command):
+            wait_for("an answer", lambda: fetch(self.lab, VIP))
+            line = json.loads(wait_for(command, lambda: host.sh(f"{command} | tail -n 1")))
+            self.assertEqual((line["vip"], line["server"]), (f"{VIP}:80", "web1"))
+
+        expect_line(f"runuser -u nobody -g atm cat {log}")
+        self.assertRaises(AssertionError, host.sh, f"runuser -u nobody cat {log}")
+        host.sh(f"logrotate --force /etc/logrotate.d/atm; test -s {log}.1")
+        expect_line(f"cat {log}")
+        host.append(SETTINGS, 'connection_log = "journal"\n')
+        host.sh("systemctl restart atmd; atmctl wait active")
+        expect_line("journalctl --quiet -t atmd-connections -o cat")
+        host.sh(documented("Purge"))
+        self.assertFalse(host.path("/var/log/atmd").exists())
+
     def test_an_installation_keeps_the_operators_choices(self):
         host = self.host
         host.sh(documented("Install it"))

@@ -18,6 +18,7 @@ mod host;
 pub mod real_server;
 mod reconcile;
 mod rules;
+mod server_state;
 mod settings;
 mod telemetry;
 mod timing;

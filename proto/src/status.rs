@@ -1,11 +1,14 @@
 //! Helper methods that let API clients query the cluster status.
 
+use std::collections::BTreeMap;
+
 use crate::admin::v1::assessment::Level;
 use crate::admin::v1::atm_status::Role;
+use crate::admin::v1::health::State;
 use crate::admin::v1::problem::Kind;
 use crate::admin::v1::{
-    AddressStatus, Assessment, AtmStatus, FailoverTimeline, GetStatusResponse, Problem,
-    ServerServiceStatus, ServerStatus,
+    AddressStatus, Assessment, AtmStatus, FailoverTimeline, GetStatusResponse, Health, Problem,
+    ServerServiceStatus, ServerStatus, VirtualServiceStatus,
 };
 
 impl GetStatusResponse {
@@ -33,6 +36,18 @@ impl GetStatusResponse {
     pub fn problems_of_parts(&self) -> impl Iterator<Item = &Problem> {
         let assessments = self.parts.iter().flat_map(|part| &part.assessment);
         assessments.flat_map(|it| &it.problems)
+    }
+
+    /// Returns the state of each address.
+    pub fn address_states(&self) -> BTreeMap<&String, &Health> {
+        let all = self.addresses.iter();
+        all.filter_map(|it| Some((&it.address, it.health.as_ref()?)))
+            .collect()
+    }
+
+    /// Returns whether the responding ATM cannot ask those that may be serving.
+    pub fn is_cut_off(&self) -> bool {
+        self.assessment.as_ref().is_some_and(|it| it.cut_off)
     }
 
     /// Returns whether every ATM is reachable and has applied the whole log.
@@ -97,6 +112,25 @@ impl Kind {
     }
 }
 
+impl Health {
+    /// Returns the name of the state, as the JSON form and the metrics have it.
+    pub fn word(&self) -> String {
+        let name = match self.state() {
+            State::Unspecified => "unknown",
+            state => state.as_str_name().trim_start_matches("STATE_"),
+        };
+        name.to_lowercase().replace('_', "-")
+    }
+}
+
+impl VirtualServiceStatus {
+    /// Returns how many of `servers_configured` pass their checks.
+    pub fn regular_servers_up(&self) -> u32 {
+        let up = self.servers_up.saturating_sub(self.fallbacks_up);
+        up.min(self.servers_configured)
+    }
+}
+
 impl crate::admin::v1::TrackedCheckStatus {
     pub fn is_down(&self) -> bool {
         self.state == "down"
@@ -126,6 +160,8 @@ impl crate::admin::v1::Traffic {
         self.retries = self.retries.saturating_add(other.retries);
         self.client_resets = self.client_resets.saturating_add(other.client_resets);
         self.server_resets = self.server_resets.saturating_add(other.server_resets);
+        self.connects = self.connects.saturating_add(other.connects);
+        self.connect_us = self.connect_us.saturating_add(other.connect_us);
         self.dropped = self.dropped.saturating_add(other.dropped);
         self.replies_bypass |= other.replies_bypass;
     }

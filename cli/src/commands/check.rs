@@ -100,6 +100,7 @@ fn assess(status: Result<GetStatusResponse, CliError>) -> Assessment {
 
 fn unknown(summary: String) -> Assessment {
     Assessment {
+        headline: summary.clone(),
         summary,
         ..Assessment::default()
     }

@@ -17,7 +17,7 @@ pub(crate) struct ConnectionsArgs {
     #[command(flatten)]
     filter: ListFilter,
     /// Only the connections that a server sees from this address and port, with source=
-    #[arg(long, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_translated)]
     translated: Option<SocketAddr>,
     /// Only connections in these states, separated by commas
     #[arg(long = "state", value_name = "STATE", value_delimiter = ',', value_parser = proto::CONNECTION_STATES, conflicts_with = "local")]
@@ -28,6 +28,11 @@ pub(crate) struct ConnectionsArgs {
     /// Print each connection of a service with log= when it ends, until Ctrl-C
     #[arg(long, short, conflicts_with_all = ["local", "states"])]
     follow: bool,
+}
+
+fn parse_translated(text: &str) -> Result<SocketAddr, &'static str> {
+    let expected = "expected an address with its port, such as 10.1.0.50:41234 or [fd00::50]:41234";
+    text.parse().map_err(|_| expected)
 }
 
 pub(super) async fn run(global: &Global, arguments: &ConnectionsArgs) -> Result<(), CliError> {

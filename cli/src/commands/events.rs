@@ -58,10 +58,7 @@ async fn open_stream(
 }
 
 /// Returns the pages of all retained events with a number above `after`. There are only a few.
-pub(super) async fn retained(
-    admin: Admin,
-    after: u64,
-) -> Result<Vec<v1::ListEventsResponse>, Status> {
+async fn retained(admin: Admin, after: u64) -> Result<Vec<v1::ListEventsResponse>, Status> {
     let mut pages = open_stream(admin, after, false).await?;
     let mut kept = Vec::new();
     while let Some(page) = pages.message().await? {

@@ -12,9 +12,10 @@ use std::net::SocketAddr;
 use proto::admin::v1;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
+use proto::admin::v1::health::{Severity, State};
 
 use super::events::format_time;
-use super::{clients, events, parts, shares};
+use super::{clients, parts, shares};
 use crate::args::{Format, Global, StatusArgs};
 use crate::client;
 use crate::error::CliError;
@@ -92,6 +93,7 @@ async fn render(global: &Global, arguments: &StatusArgs) -> Result<String, CliEr
             false if is_json => 0,
             false => FOLDED_MEMBERS_MAX,
         },
+        history: arguments.select.is_none() && (!is_json || arguments.all),
     };
     if is_json {
         return Ok(output::json(&request(global, &wanted).await?)? + "\n");
@@ -103,30 +105,23 @@ async fn render(global: &Global, arguments: &StatusArgs) -> Result<String, CliEr
         };
         // Show the status even if the rates are unavailable.
         let traffic = admin.get_traffic(latest).await.ok();
-        let has_floating = status
-            .virtual_hosts
-            .iter()
-            .any(|it| !it.floating.is_empty());
-        let events = match has_floating && arguments.select.is_none() {
-            true => events::retained(admin, 0).await.unwrap_or_default(),
-            false => Vec::new(),
-        };
-        Ok((status, traffic.map(|it| it.into_inner().paths), events))
+        Ok((status, traffic.map(|it| it.into_inner().paths)))
     });
-    let (status, paths, events) = reply.await?;
+    let (status, paths) = reply.await?;
     let color = global.color.on_stdout();
     Ok(match &status.agent {
         Some(own) => agent::render(&status, own, color),
-        None => sections(&status, paths.as_deref(), arguments, color) + &moves(&events, color),
+        None => sections(&status, paths.as_deref(), arguments, color) + &moves(&status, color),
     })
 }
 
-/// Renders the latest moves of the addresses after an empty line, or nothing if there is none.
-fn moves(pages: &[v1::ListEventsResponse], color: bool) -> String {
-    const KINDS: [&str; 4] = ["active", "switchover", "addresses-moved", "outage"];
+/// Renders the latest moves and outages of floating addresses after an empty line, if there are any.
+fn moves(status: &v1::GetStatusResponse, color: bool) -> String {
     const SHOWN_MAX: usize = 5;
-    let events = pages.iter().flat_map(|it| &it.events);
-    let all = Vec::from_iter(events.filter(|it| KINDS.contains(&it.kind.as_str())));
+    let has_floating = (status.virtual_hosts.iter()).any(|it| !it.floating.is_empty());
+    let history = status.history.iter().filter(|_| has_floating);
+    let mut all = Vec::from_iter(history.flat_map(|it| it.moves.iter().chain(&it.outages)));
+    all.sort_by_key(|it| it.number);
     let mut table = Table::new(["PAST MOVES", "EVENT", "DETAILS"].map(Column::Left));
     for event in &all[all.len().saturating_sub(SHOWN_MAX)..] {
         let (at, text) = (
@@ -209,6 +204,7 @@ impl Page {
 }
 
 fn summary(status: &v1::GetStatusResponse, verbose: bool, color: bool) -> String {
+    let unknown = || Cell::new("unknown", Tone::Warning);
     let active = match &status.active {
         Some(name) if status.alone => Cell::new(format!("{name} (alone)"), Tone::Warning),
         Some(name) => Cell::new(name, Tone::Good),
@@ -216,6 +212,7 @@ fn summary(status: &v1::GetStatusResponse, verbose: bool, color: bool) -> String
             let name = &status.heard_active;
             Cell::new(format!("{name} (heard, but not reachable)"), Tone::Warning)
         }
+        None if status.is_cut_off() => unknown(),
         None => Cell::new("none", Tone::Bad),
     };
     let lease_left = match status.lease_left_ms {
@@ -240,7 +237,8 @@ fn summary(status: &v1::GetStatusResponse, verbose: bool, color: bool) -> String
     let is_floating =
         |it: &v1::VirtualHostStatus| it.services.is_empty() && !it.floating.is_empty();
     if hosts.is_empty() || !hosts.iter().all(is_floating) {
-        lines.push(("Connections:", connections));
+        let known = (!status.is_cut_off()).then_some(connections);
+        lines.push(("Connections:", known.unwrap_or_else(unknown)));
     }
     if verbose {
         lines.extend([
@@ -273,7 +271,7 @@ fn fields(lines: &[(&str, Cell)], color: bool) -> String {
 }
 
 fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<7> {
-    let has_problems = status.atms.iter().any(|atm| !problem(atm).is_empty());
+    let has_problems = status.atms.iter().any(|atm| problem(atm).is_some());
     let mut table = Table::new([
         Column::Left("ATM"),
         Column::Left("ROLE"),
@@ -307,20 +305,20 @@ fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<7> {
             if_known(atm.lag),
             yes_or_no(atm.reachable),
             (&atm.address).into(),
-            Cell::new(problem(atm), Tone::Bad),
+            problem(atm).unwrap_or_else(|| "".into()),
         ]);
     }
     table
 }
 
-/// Returns a short reason why an ATM cannot serve, if any. The verdict has the details.
-fn problem(atm: &v1::AtmStatus) -> &'static str {
-    match atm.fault.as_str() {
-        "" if atm.suspected => "suspected",
-        "" => "",
-        fault if atm.bgp.as_ref().is_some_and(|it| it.error == fault) => "BGP session",
-        _ => "fault",
-    }
+/// Returns an ATM's state if no other column shows it. The verdict has the details.
+fn problem(atm: &v1::AtmStatus) -> Option<Cell> {
+    let health = atm.health.as_ref();
+    let is_shown = matches!(
+        health?.state(),
+        State::Fault | State::Suspected | State::NoLease
+    );
+    is_shown.then(|| state(health))
 }
 
 /// Lists the tracked checks of each ATM.
@@ -414,7 +412,8 @@ fn list(names: &[String], unfolded: bool) -> Cell {
     }
 }
 
-fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -> Table<7> {
+fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -> Table<8> {
+    let states = status.address_states();
     let mut table = Table::new([
         Column::Left("FLOATING ADDRESS"),
         Column::Left("OWNER"),
@@ -422,6 +421,7 @@ fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -
         Column::Right("NEW/S"),
         Column::Right("BIT/S-IN"),
         Column::Right("OUT"),
+        Column::Left("STATE"),
         Column::Left("PORTS"),
     ]);
     if paths.is_none() {
@@ -430,6 +430,7 @@ fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -
     for host in &status.virtual_hosts {
         for floating in &host.floating {
             let owner = match floating.holder.as_str() {
+                "" if status.is_cut_off() => Cell::new("unknown", Tone::Warning),
                 "" => Cell::new("none", Tone::Bad),
                 name => Cell::new(name, Tone::Good),
             };
@@ -455,6 +456,7 @@ fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -
                 opened,
                 bits_in,
                 bits_out,
+                state(states.get(&floating.address).copied()),
                 ports,
             ]);
         }
@@ -524,7 +526,7 @@ fn servers(status: &v1::GetStatusResponse) -> Table<13> {
                 (&address).into(),
                 (&server.method).into(),
                 (&service.name).into(),
-                state(service),
+                state(service.health.as_ref()),
                 weight(service.weight, service),
                 service.connections.into(),
                 service.idle_connections.into(),
@@ -537,9 +539,10 @@ fn servers(status: &v1::GetStatusResponse) -> Table<13> {
         }
         if server.services.is_empty() {
             let known = [&server.name, &address, &server.method];
-            table.push(std::array::from_fn(|at| {
-                known.get(at).map_or(ABSENT, |it| it.as_str()).into()
-            }));
+            let mut row: [Cell; 13] =
+                std::array::from_fn(|at| known.get(at).map_or(ABSENT, |it| it.as_str()).into());
+            row[4] = state(server.health.as_ref());
+            table.push(row);
         }
     }
     table
@@ -554,20 +557,16 @@ fn address(server: &v1::ServerStatus) -> String {
     }
 }
 
-/// Returns the one-word state of a server's service, such as `up` or `draining`.
-fn state(service: &v1::ServerServiceStatus) -> Cell {
-    match (service.healthy, service.mode.as_str(), service.fallback) {
-        (false, ..) => Cell::new("down", Tone::Bad),
-        _ if service.down.is_some() => Cell::new("partly", Tone::Bad),
-        (true, "draining" | "draining-all", _) => Cell::new("draining", Tone::Warning),
-        (true, "disabled", _) => Cell::new("disabled", Tone::Warning),
-        _ if service.unchecked => Cell::new("unchecked", Tone::Warning),
-        _ if service.role == "second-primary" => Cell::new(&service.role, Tone::Warning),
-        _ if !service.role.is_empty() => Cell::new(&service.role, Tone::Plain),
-        (true, _, true) => Cell::new("fallback", Tone::Plain),
-        _ if service.backup => Cell::new("backup", Tone::Plain),
-        (true, _, false) => Cell::new("up", Tone::Plain),
-    }
+/// Draws a state that the ATM has decided, such as `up` or `draining`.
+fn state(health: Option<&v1::Health>) -> Cell {
+    let unknown = v1::Health::default();
+    let health = health.unwrap_or(&unknown);
+    let tone = match health.severity() {
+        Severity::Failed => Tone::Bad,
+        Severity::Limited | Severity::Unspecified => Tone::Warning,
+        Severity::Good | Severity::Spare => Tone::Plain,
+    };
+    Cell::new(health.word(), tone)
 }
 
 /// Shows the present weight of a server whose full weight is `full`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use proto::admin::v1;
 use proto::admin::v1::assessment::Level;
+use proto::admin::v1::health::Severity;
 use ratatui::crossterm::event::{self, KeyCode, KeyModifiers};
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Stylize};
@@ -161,24 +162,15 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
         None if !status.heard_active.is_empty() => {
             line(&status.heard_active, Some(" serves, but cannot be asked"))
         }
+        None if status.is_cut_off() => line("", Some("No ATM is known to be active")),
         None => line("", Some("No ATM is active")),
     };
     let atms = status.atms.iter().map(|atm| {
-        let role = format!("{:?}", atm.role())
-            .to_lowercase()
-            .replace("unspecified", "");
-        let problem = if atm.reachable {
-            &atm.fault
-        } else {
-            "unreachable"
-        };
         let mut shown = shares::if_several(&status.shares).iter();
         let share = shown.find(|share| share.atm == atm.name);
         let share = share.map_or_else(String::new, |share| describe_share(status, share));
-        line(
-            &format!("  {:<20} {role:<9}{share}", atm.name),
-            Some(problem).filter(|why| !why.is_empty()),
-        )
+        let (name, health) = (&atm.name, atm.health.as_ref());
+        with_state(&format!("  {name:<20} "), health, &share)
     });
     let assessment = check::assessment(status);
     let verdict = line(&assessment.line(), None);
@@ -213,7 +205,7 @@ fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Li
                 vip,
                 name,
                 connections,
-                servers_accepting,
+                health,
                 ..
             } = service;
             let is_vip = |at: SocketAddr| at.ip().to_string() == *vip;
@@ -221,7 +213,7 @@ fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Li
                 path.service == *name && path.vip.parse().is_ok_and(is_vip)
             });
             let text = format!("{arrow} {vip:<16} {name:<10} {connections:>7} open  ");
-            line(&text, (*servers_accepting == 0).then_some("no server"))
+            with_state(&text, health.as_ref(), "")
         });
     [line("From the clients to the VIPs", None).bold()]
         .into_iter()
@@ -239,8 +231,7 @@ fn servers(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Lin
         for v1::ServerServiceStatus {
             name,
             connections,
-            mode,
-            down,
+            health,
             ..
         } in &server.services
         {
@@ -248,16 +239,10 @@ fn servers(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Lin
                 path.server == server.name && path.service == *name
             });
             let text = format!(
-                "{arrow} {:<16} {name:<10} {connections:>7} open  {mode:<8} ",
+                "{arrow} {:<16} {name:<10} {connections:>7} open  ",
                 server.name
             );
-            let why = server
-                .down
-                .as_ref()
-                .or(down.as_ref())
-                .map(|down| &*down.reason);
-            lines.push(line(&text, why.map(|_| "down")));
-            lines.extend(why.map(|why| line("      ", Some(why))));
+            lines.push(with_state(&text, health.as_ref(), ""));
         }
     }
     lines
@@ -280,6 +265,18 @@ fn arrow(paths: &[v1::TrafficPath], matches: impl Fn(&&v1::TrafficPath) -> bool)
         format_rate(packets),
         format_rate(8.0 * bytes_in)
     )
+}
+
+/// Builds a line with a state between two texts, and its reason at the end.
+fn with_state(before: &str, health: Option<&v1::Health>, after: &str) -> Line<'static> {
+    let health = health.cloned().unwrap_or_default();
+    let text = format!("{before}{:<11}{after} {}", health.word(), health.reason);
+    let line = line(text.trim_end(), None);
+    match health.severity() {
+        Severity::Failed => line.red(),
+        Severity::Limited | Severity::Unspecified => line.yellow(),
+        Severity::Good | Severity::Spare => line,
+    }
 }
 
 /// Builds a line of text. If there is a problem, appends it and colours the line red.

@@ -2,11 +2,20 @@ use proto::admin::v1;
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
+use proto::admin::v1::health::{Severity, State};
 use proto::admin::v1::problem::Kind;
 use serde_json::{Value, json};
 
 use crate::double::{Call, Double, Script};
 use crate::run::{atmctl_against, json_from};
+
+pub(crate) fn health(state: State, severity: Severity) -> Option<v1::Health> {
+    Some(v1::Health {
+        state: state.into(),
+        severity: severity.into(),
+        reason: String::new(),
+    })
+}
 
 fn iface(interface: &str, addresses: &[&str], virtual_addresses: &[&str]) -> v1::InterfaceStatus {
     let owned = |all: &[&str]| all.iter().map(|&one| one.to_owned()).collect();
@@ -27,6 +36,11 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         node,
         address: format!("10.0.0.{node}"),
         suspected: node == 4,
+        health: match node {
+            4 => health(State::Suspected, Severity::Limited),
+            5 => health(State::Fault, Severity::Failed),
+            _ => None,
+        },
         fault: if node == 5 {
             "no carrier".into()
         } else {
@@ -63,6 +77,8 @@ fn assessment(level: Level, kind: Kind) -> v1::Assessment {
         level: level.into(),
         summary: "the summary".into(),
         problems: Vec::from_iter((level != Level::Ok).then_some(problem)),
+        headline: "the headline".into(),
+        cut_off: false,
     }
 }
 
@@ -73,6 +89,8 @@ fn example() -> v1::GetStatusResponse {
         revision: 7,
         shares: vec![v1::AtmShare::default()],
         addresses: vec![v1::AddressStatus {
+            address: "10.0.0.100".into(),
+            health: health(State::Conflict, Severity::Failed),
             leader_owned: true,
             ..Default::default()
         }],
@@ -111,9 +129,11 @@ fn example() -> v1::GetStatusResponse {
                     servers_accepting: 1,
                     servers_configured: 1,
                     only_server: "serv1".into(),
+                    health: health(State::Up, Severity::Good),
                     members: vec![v1::Member {
                         server: "serv1".into(),
                         up: true,
+                        health: health(State::Draining, Severity::Limited),
                         weight: 10,
                         connections: 12,
                         idle_connections: 3,
@@ -142,6 +162,7 @@ fn example() -> v1::GetStatusResponse {
                     v1::ServerServiceStatus {
                         name: "smtp".into(),
                         healthy: true,
+                        health: health(State::Draining, Severity::Limited),
                         weight: 10,
                         connections: 12,
                         idle_connections: 3,
@@ -152,6 +173,8 @@ fn example() -> v1::GetStatusResponse {
                     v1::ServerServiceStatus {
                         name: "imap".into(),
                         healthy: false,
+                        health: health(State::Down, Severity::Failed),
+                        outages: vec![v1::Outage::default()],
                         weight: 1,
                         mode: "draining".into(),
                         weight_configured: 1,
@@ -184,6 +207,7 @@ fn example() -> v1::GetStatusResponse {
                 name: "idle".into(),
                 address: "10.0.0.12".into(),
                 method: "direct".into(),
+                health: health(State::Unused, Severity::Spare),
                 ..Default::default()
             },
         ],
@@ -206,7 +230,9 @@ fn example() -> v1::GetStatusResponse {
             now_ns: 8,
             now_unix_ns: 9,
             last_contact_at_ns: 10,
+            ..Default::default()
         }),
+        history: Some(v1::History::default()),
         conflicts: vec![
             v1::Conflict {
                 vip: "10.0.0.100".into(),
@@ -253,7 +279,7 @@ fn prints_the_table() {
     assert_eq!(
         outcome.stdout,
         "\
-WARNING: clients are served, but something needs attention
+WARNING: the headline
   the problem
   note: atm3 has \u{fffd}[2Janother file
 
@@ -346,7 +372,7 @@ idle   no-report  -           -            -  -
 SERVER  ADDRESS    METHOD  SERVICE  STATE     WEIGHT  CONNECTIONS  IDLE  TOTAL  RETRIES  DROPS  CHECK  FAILED
 serv1   10.0.0.11  tunnel  smtp     draining      10           12     3      0        0      0      -       -
 serv1   10.0.0.11  tunnel  imap     down           1            0     0      0        0      0      -       -
-idle    10.0.0.12  direct  -        -              -            -     -      -        -      -      -       -
+idle    10.0.0.12  direct  -        unused         -            -     -      -        -      -      -       -
 "
     );
 }
@@ -588,12 +614,12 @@ fn each_state_waits_for_its_problems_and_no_longer_than_asked() {
 }
 
 #[test]
-fn a_cluster_without_services_is_not_said_to_have_servers() {
+fn an_atm_that_is_cut_off_shows_no_count() {
     let mut status = example();
-    status.assessment = Some(assessment(Level::Ok, Kind::Unspecified));
-    status.virtual_hosts.clear();
-    let shown = atmctl_against(&double(status), &["status"]).done().stdout;
-    assert!(shown.contains("OK: every address has an owner"), "{shown}");
+    (status.active, status.assessment.as_mut().unwrap().cut_off) = (None, true);
+    let shown = atmctl_against(&double(status), &["status"]).done();
+    shown.assert_stdout_has("Active:           unknown\n");
+    shown.assert_stdout_has("Connections:      unknown\n");
 }
 
 #[test]

@@ -2,10 +2,12 @@
 
 use proto::admin::v1;
 use proto::admin::v1::assessment::Level;
+use proto::admin::v1::health::{Severity, State};
 use proto::admin::v1::problem::Kind;
 
 use crate::double::{Double, Script};
 use crate::run::atmctl_against;
+use crate::status::health;
 
 /// Spreads `servers` over `vips`, each with the service `web`. `failure` returns the reason why a
 /// given server is down, if it is.
@@ -48,6 +50,10 @@ fn cluster(vips: usize, servers: usize, failure: fn(usize) -> Option<String>) ->
             service.members.push(v1::Member {
                 server: name.clone(),
                 up,
+                health: match up {
+                    true => health(State::Up, Severity::Good),
+                    false => health(State::Down, Severity::Failed),
+                },
                 ..Default::default()
             });
             paths.push(v1::TrafficPath {
@@ -80,6 +86,17 @@ fn cluster(vips: usize, servers: usize, failure: fn(usize) -> Option<String>) ->
                 text,
             );
         }
+        service.health = match service.servers_up {
+            0 => health(State::NoServer, Severity::Failed),
+            up if up < service.servers_configured => health(State::Degraded, Severity::Limited),
+            _ => health(State::Up, Severity::Good),
+        };
+        status.addresses.push(v1::AddressStatus {
+            address: vip.clone(),
+            health: service.health.clone(),
+            leader_owned: true,
+            ..Default::default()
+        });
         status.virtual_hosts.push(v1::VirtualHostStatus {
             name: format!("vip{index}"),
             addresses: vec![vip],
@@ -91,6 +108,7 @@ fn cluster(vips: usize, servers: usize, failure: fn(usize) -> Option<String>) ->
     status.assessment = Some(v1::Assessment {
         level: worst.unwrap_or(Level::Ok).into(),
         problems,
+        headline: "the headline".into(),
         ..Default::default()
     });
     Double::start(Script {
@@ -152,9 +170,7 @@ fn hundreds_of_failures_with_one_cause_do_not_hide_another() {
         _ => None,
     }));
     assert!(
-        shown.starts_with(
-            "CRITICAL: some clients are not served\nno server of web is up at 10.2.0.200\n"
-        ),
+        shown.starts_with("CRITICAL: the headline\nno server of web is up at 10.2.0.200\n"),
         "{shown}"
     );
     for part in [

@@ -219,6 +219,7 @@ INLINE bool follow_binding(struct work *work, volatile struct shared *shared)
 	const __u64 now = ktime_get_boot_ns();
 	if (now >= shared->deadline || shared->epoch != shared->bindings_epoch || now < shared->paused_until)
 		return false;
+	work->report.at = now;
 	work->version = shared->version;
 	void *bindings = only(&atm_bindings);
 	if (!bindings)

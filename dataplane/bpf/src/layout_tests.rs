@@ -58,7 +58,7 @@ fn each_type_has_the_size_and_the_fields_of_its_twin() {
         "voter" = Voter: key addresses egress;
         "noting" = Noting: ticket source_port len iface zero frame;
         "note" = Note: tag ticket stamp flow source_port is_ipv6 hop is_echo zero;
-        "report" = Report: flow tcp len is_reply is_new;
+        "report" = Report: flow tcp len is_reply is_new at;
         "handshake" = Sample: address client port client_port state first_syn_at last_syn_at;
         "shared" = Shared: deadline dropped epoch lost paused_until roles bindings_epoch version
             rules_scope routes_scope wake_at fence_always round screens refused interfaces macs

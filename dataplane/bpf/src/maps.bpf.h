@@ -141,6 +141,7 @@ struct report {
 	struct tcphdr tcp;
 	__u16 len;
 	__u8 is_reply, is_new;
+	__u64 at;
 };
 
 struct noting {

@@ -16,7 +16,7 @@ use crate::shared::Mapping;
 const BUSY: u64 = 1 << 31;
 const DISCARDED: u64 = 1 << 30;
 /// The longest record, in words.
-const WORDS_MAX: usize = 24;
+const WORDS_MAX: usize = 25;
 
 pub(crate) struct Ring {
     map: MapData,

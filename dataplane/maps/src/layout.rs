@@ -240,6 +240,8 @@ pub struct Report {
     pub is_reply: u8,
     /// Set if the kernel has inserted the connection's bindings for this packet.
     pub is_new: u8,
+    /// When the packet arrived, in nanoseconds since boot.
+    pub at: u64,
 }
 
 /// Follows the [`Report`] of a first packet that the kernel has sent to the voters.

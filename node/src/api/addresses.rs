@@ -151,6 +151,7 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
                 waits_for: awaited.filter_map(|epoch| name_of(*epoch)).collect(),
                 prefer: group.prefer.clone(),
                 failing_on: failing_on.clone(),
+                health: None,
             });
         }
     }

@@ -144,7 +144,7 @@ fn switchover_status(error: &SwitchoverError) -> Status {
     match error {
         SwitchoverError::Unknown(..) => Status::not_found(why),
         SwitchoverError::WouldReturn(..) | SwitchoverError::Ineligible(..) => {
-            errors::not_eligible(why)
+            errors::with_reason(proto::NOT_ELIGIBLE, why)
         }
         SwitchoverError::NotActive
         | SwitchoverError::AlreadyActive(_)

@@ -171,6 +171,7 @@ impl<'n> ClusterView<'n> {
             node: id,
             address: node.channels.find(&atm.name, &atm.address),
             suspected: false,
+            health: None,
             disabled_by: match &bar {
                 Some(Ineligibility::Disabled(by)) => by.clone(),
                 Some(Ineligibility::Witness) | None => String::new(),
@@ -242,7 +243,7 @@ impl<'n> ClusterView<'n> {
         for (atm, conditions) in self.conditions() {
             warnings.extend(conditions.warnings().map(|it| Warning {
                 host: atm.to_owned(),
-                topic: it.kind.name(),
+                kind: Some(it.kind),
                 subject: it.subject.clone(),
                 text: it.text.clone(),
             }));

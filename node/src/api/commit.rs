@@ -3,6 +3,7 @@
 use model::command::{Command, Control, Refusal, Response as Outcome};
 use openraft::ReadPolicy;
 use tonic::Status;
+use tonic_types::StatusExt;
 
 use super::errors;
 use super::relay::{CHANGE_TIMEOUT, READ_TIMEOUT};
@@ -15,6 +16,9 @@ const COMMENT_BYTES_MAX: usize = 200;
 /// The error message used when the state machine's response does not match the command, which
 /// indicates a bug.
 const UNEXPECTED_RESPONSE: &str = "unexpected response from the state machine";
+
+/// The `ErrorInfo.reason` of a change that needs a quorum.
+const SERVES_ALONE: &str = "SERVES_ALONE";
 
 /// Commits a change, and returns its outcome and log index. `late` is the error message on timeout.
 pub(super) async fn commit(
@@ -70,12 +74,13 @@ fn refused_alone(node: &Node) -> Status {
             "no majority of the ATMs can write to its log in time; check their disks",
         );
     }
-    Status::failed_precondition(ProposeError::Alone.to_string())
+    errors::with_reason(SERVES_ALONE, ProposeError::Alone.to_string())
 }
 
 /// Makes the refusal of an ATM that serves alone retryable, and leaves other errors as they are.
 pub(super) fn retry_if_alone(status: Status) -> Status {
-    match status.message() == ProposeError::Alone.to_string() {
+    let info = status.get_details_error_info();
+    match info.is_some_and(|it| it.reason == SERVES_ALONE) {
         true => errors::try_again(status.message()),
         false => status,
     }

@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::spares::Spares;
 use crate::health::HealthDetails;
+use crate::server_state::SECOND_PRIMARY;
 pub(super) use crate::timing::millis;
 
 pub(super) fn warning(found: &Diagnostic) -> v1::Warning {
@@ -296,6 +297,7 @@ fn virtual_service(
         homes: hashing(state, id),
         auto_mode: String::new(),
         evidence: None,
+        health: None,
         members: Vec::new(),
         offered_as: match state.catalog().offered_as(id) {
             shared if shared != entry.name => shared.to_owned(),
@@ -353,9 +355,6 @@ pub(super) fn accepting(state: &State, service: VirtualServiceId) -> Vec<ServerI
     weighted.map(|(server, _)| server).collect()
 }
 
-/// The role of a server that claims to be a primary but is not the writer.
-pub(super) const SECOND_PRIMARY: &str = "second-primary";
-
 /// Lists the servers with their services. A removed server is listed while it has connections.
 pub(super) fn servers(
     state: &State,
@@ -372,7 +371,10 @@ pub(super) fn servers(
         let count = uses.get(id).map_or(0, BTreeMap::len);
         let mut services = Vec::<v1::ServerServiceStatus>::with_capacity(count);
         let mut places: BTreeMap<&str, usize> = BTreeMap::new();
-        for (service_id, usage) in uses.get(id).into_iter().flatten() {
+        // The first use of a name describes it, and the others only add their connections.
+        let mut own = Vec::from_iter(uses.get(id).into_iter().flatten());
+        own.sort_by_key(|(_, usage)| usage.is_removed());
+        for (service_id, usage) in own {
             let name = state.catalog().offered_as(*service_id);
             if name.is_empty() {
                 continue;
@@ -411,6 +413,9 @@ pub(super) fn servers(
             services.push(v1::ServerServiceStatus {
                 role: role.into(),
                 traffic: None,
+                health: None,
+                outages: Vec::new(),
+                removed: usage.is_removed() || is_unselected,
                 checks: check_times(health, *id, name),
                 name: name.to_owned(),
                 healthy: state.availability().is_healthy(*id, checked),
@@ -442,6 +447,8 @@ pub(super) fn servers(
             down: finding(state, health, *id, HOST),
             admin_state: admin_state(state, &entry.name, HOST),
             report: None,
+            health: None,
+            removed: !entry.configured,
         }
     };
     state.servers().iter().map(server_status).collect()
@@ -464,6 +471,12 @@ struct ServerUse {
     is_backup: bool,
     is_fallback: bool,
     load: Load,
+}
+
+impl ServerUse {
+    const fn is_removed(&self) -> bool {
+        self.weight.is_none() && !self.is_fallback
+    }
 }
 
 /// Returns the virtual services that each server is configured for or has connections for. If

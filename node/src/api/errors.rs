@@ -23,9 +23,9 @@ pub(super) fn try_again(why: impl Into<String>) -> Status {
     Status::with_error_details(Code::Unavailable, why, details)
 }
 
-/// Builds the error for a switchover that the operator's own settings rule out.
-pub(super) fn not_eligible(why: String) -> Status {
-    let details = ErrorDetails::with_error_info(proto::NOT_ELIGIBLE, "atm.admin.v1", []);
+/// Builds a `FailedPrecondition` error that programs can tell from the others by its `reason`.
+pub(super) fn with_reason(reason: &str, why: String) -> Status {
+    let details = ErrorDetails::with_error_info(reason, "atm.admin.v1", []);
     Status::with_error_details(Code::FailedPrecondition, why, details)
 }
 

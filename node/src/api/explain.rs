@@ -22,6 +22,7 @@ use super::fan_out::{Answer, Link};
 use super::relay::remote;
 use super::{Api, convert, errors};
 use crate::forwarding::dataplane::ServerRoute;
+use crate::server_state::SECOND_PRIMARY;
 
 /// The interval between the two counter samples from which the frame rate is computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -382,7 +383,7 @@ fn role_fact(offer: &v1::ServerServiceStatus) -> Option<v1::ServerFact> {
     let (effect, text) = match offer.role.as_str() {
         "primary" => (Effect::None, "the primary"),
         "standby" => (Effect::Blocks, "a standby"),
-        convert::SECOND_PRIMARY => (Effect::Blocks, "a primary, but not the chosen one"),
+        SECOND_PRIMARY => (Effect::Blocks, "a primary, but not the chosen one"),
         _ => return None,
     };
     Some(fact(&offer.name, "role", effect, text))

@@ -10,10 +10,12 @@ use futures_util::stream::FuturesUnordered;
 use proto::admin::v1::{GetStatusRequest, GetStatusResponse};
 use tonic::{Request, Status};
 
-use super::Api;
+use super::assessment::add_states;
 use super::fan_out::Link;
 use super::relay::{self, Leadership, READ_TIMEOUT, remote};
 use super::usage::COUNTERS_TIMEOUT;
+use super::{Api, history};
+use crate::server_state::add_member_states;
 
 /// The time that the other ATMs have. The active one may itself wait for an ATM that is down.
 const SEARCH_TIMEOUT: Duration = COUNTERS_TIMEOUT.saturating_add(Duration::from_millis(250));
@@ -24,6 +26,24 @@ pub(super) async fn status(
     request: &Request<GetStatusRequest>,
 ) -> Result<GetStatusResponse, Status> {
     let (is_relayed, request) = (relay::is_relayed(request), request.get_ref());
+    let mut status = find(api, request, is_relayed).await?;
+    // During a rolling upgrade from 0.2.0, the active ATM may send no states.
+    if status.atms.iter().any(|atm| atm.health.is_none()) {
+        add_states(&mut status);
+        add_member_states(&mut status);
+    }
+    if request.history && !is_relayed {
+        let events = api.node.read(|state| state.events().clone());
+        history::add(&mut status, &events);
+    }
+    Ok(status)
+}
+
+async fn find(
+    api: &Api,
+    request: &GetStatusRequest,
+    is_relayed: bool,
+) -> Result<GetStatusResponse, Status> {
     let status = ask_leader(api, request, is_relayed).await?;
     if status.active.is_some() || is_relayed {
         return Ok(status);

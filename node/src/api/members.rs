@@ -114,6 +114,7 @@ fn members<'s>(
             connections: load.live.into(),
             idle_connections: load.idle.into(),
             removed: configured.is_none(),
+            health: None,
         };
         Some((name, member))
     })
@@ -155,6 +156,7 @@ mod tests {
         let request = v1::GetStatusRequest {
             members_max,
             select: select.to_owned(),
+            history: false,
         };
         refine(&mut status, &state, &loads, &request)?;
         let services = status.virtual_hosts.iter().flat_map(|host| &host.services);

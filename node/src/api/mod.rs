@@ -29,6 +29,7 @@ mod members;
 mod own_server;
 mod parts;
 
+mod history;
 mod relay;
 mod reload;
 pub(crate) mod renumbering;
@@ -57,7 +58,8 @@ use crate::cluster::Node;
 use crate::forwarding::connection_log::ConnectionLog;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
-use crate::ha::driver::{SwitchoverRequest, Timeline};
+use crate::ha::driver::SwitchoverRequest;
+use crate::ha::last_takeover::LastTakeover;
 use crate::health::HealthView;
 use crate::health::evidence::Evidence;
 use crate::real_server::plans::Servers;
@@ -77,7 +79,7 @@ pub(crate) struct Api {
     evidence: Evidence,
     servers: Arc<Servers>,
     /// The timestamps of the latest failover, which the driver writes.
-    pub(crate) timeline: Arc<parking_lot::Mutex<Timeline>>,
+    pub(crate) takeover: Arc<parking_lot::Mutex<LastTakeover>>,
     limits: limits::LimitUsage,
     forwarders: Arc<Forwarders>,
     waits: Arc<addresses::Waits>,
@@ -113,7 +115,7 @@ impl Api {
             health,
             evidence,
             servers,
-            timeline: Arc::default(),
+            takeover: Arc::default(),
             limits: Default::default(),
             waits: Arc::default(),
             event_followers: EventFollowers::new(),

@@ -53,6 +53,7 @@ pub(super) async fn remove(
     let wanted = v1::GetStatusRequest {
         members_max: proto::MEMBERS_MAX,
         select: name.clone(),
+        history: false,
     };
     if !request.force
         && let status = api.selected_status(None, &wanted).await?

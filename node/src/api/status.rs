@@ -7,12 +7,14 @@ use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 
-use super::assessment::{MIGRATION_TOPIC, SERVER_TOPIC, Warning, assess, assess_part};
+use super::assessment::{Warning, add_states, assess, assess_part};
 use super::cluster_view::ClusterView;
 use super::confirmed_commit::unconfirmed;
 use super::usage::{self, AtmUsage};
 use super::{Api, addresses, clients, convert, members};
+use crate::cluster::monitor::Kind;
 use crate::ha::driver::Timeline;
+use crate::server_state::add_member_states;
 
 /// The one case in which a cluster with a tie-breaker can have a split brain (ADR-0031).
 const WEAKER_PROMISE: &str = "two ATMs that both reach it but not each other can both serve";
@@ -33,6 +35,7 @@ impl Api {
     ) -> Result<v1::GetStatusResponse, tonic::Status> {
         let (mut status, state, loads) = self.status_with_sources(asked_leader).await;
         members::refine(&mut status, &state, &loads, request)?;
+        add_member_states(&mut status);
         Ok(status)
     }
 
@@ -76,7 +79,7 @@ impl Api {
         let of_servers = self.servers.add_reports(&mut servers).into_iter();
         let mut warnings = Vec::from_iter(of_servers.map(|(host, text)| Warning {
             host,
-            topic: SERVER_TOPIC,
+            kind: None,
             subject: String::new(),
             text,
         }));
@@ -100,6 +103,7 @@ impl Api {
         let mut status = v1::GetStatusResponse {
             assessment: None,
             agent: None,
+            history: None,
             pending_confirmation: unconfirmed,
             revision: state.events().last(),
             limits: self.limits.borrow().clone(),
@@ -149,12 +153,14 @@ impl Api {
         for (part, assessment) in Vec::from_iter(parts).into_iter().enumerate() {
             status.parts[part].assessment = assessment;
         }
+        add_states(&mut status);
         (status, view.state, loads)
     }
 
     fn fenced_notice(&self, view: &ClusterView<'_>) -> Option<String> {
         let (name, latest) = (&self.node.local.name, view.state.leader_epoch()?);
-        let was_active = latest.name == *name && has_served(&self.timeline.lock(), latest.epoch);
+        let was_active =
+            latest.name == *name && has_served(&self.takeover.lock().timeline, latest.epoch);
         let is_fenced = view.leads && !view.is_active() && view.heard_active.is_none();
         let effect = "it has stopped serving, and another ATM may be active";
         (was_active && is_fenced)
@@ -165,10 +171,10 @@ impl Api {
     /// active ATM publishes its own only after it has probed the addresses.
     fn early_migration_warning(&self, warnings: &[Warning]) -> Option<Warning> {
         let name = &self.node.local.name;
-        let is_reported = warnings.iter().any(|it| it.topic == MIGRATION_TOPIC);
+        let is_reported = warnings.iter().any(Warning::is_of_migration);
         (self.dataplane.is_migrating() && !is_reported).then(|| Warning {
             host: name.clone(),
-            topic: MIGRATION_TOPIC,
+            kind: Some(Kind::Migration),
             subject: String::new(),
             text: format!(
                 "the cluster is in migration mode until {name} finds the addresses unused"
@@ -177,41 +183,29 @@ impl Api {
     }
 
     fn timeline(&self, state: &State) -> v1::FailoverTimeline {
-        let timeline = *self.timeline.lock();
-        let stats = self.dataplane.engine().stats();
-        // Until the engine sends a frame in this epoch, its timestamps refer to an earlier epoch.
-        let is_current = stats.epoch() == Some(timeline.epoch);
-        let nanos = |at: Option<model::Instant>| {
-            at.filter(|_| is_current)
-                .map_or(0, model::Instant::as_nanos)
-        };
-        let first_arp = stats
-            .first_gratuitous_arp_of_epoch_at()
-            .filter(|_| is_current);
-        let routes_sent = *self.node.routes_sent.borrow();
-        let first_routes = routes_sent.filter(|(epoch, _)| *epoch == timeline.epoch);
+        let takeover = *self.takeover.lock();
+        let (timeline, first) = (takeover.timeline, takeover.first_frames(&self.node));
+        let nanos = |at: Option<model::Instant>| at.map_or(0, model::Instant::as_nanos);
         let has_nothing_to_announce = state.leases().owning_leader().is_none()
             || state
                 .current()
                 .is_none_or(|it| it.config.virtual_hosts.is_empty());
         let announced = match has_nothing_to_announce {
             true => Some(timeline.claimed),
-            false => first_arp
-                .into_iter()
-                .chain(first_routes.map(|(_, at)| at))
-                .min(),
+            false => first.arp.into_iter().chain(first.routes).min(),
         };
         let (now, since_1970) = self.read_clocks();
         v1::FailoverTimeline {
             epoch: timeline.epoch.0,
+            kind: takeover.kind.into(),
             elected_at_ns: timeline.leader.as_nanos(),
             committed_at_ns: timeline.begun.as_nanos(),
             table_at_ns: timeline.table.as_nanos(),
             wait_until_ns: timeline.wait_until.as_nanos(),
             claimed_at_ns: timeline.claimed.as_nanos(),
-            first_arp_at_ns: nanos(first_arp),
-            announced_at_ns: announced.map_or(0, model::Instant::as_nanos),
-            first_forward_at_ns: nanos(stats.first_transmit_of_epoch_at()),
+            first_arp_at_ns: nanos(first.arp),
+            announced_at_ns: nanos(announced),
+            first_forward_at_ns: nanos(first.forwarded),
             now_ns: now.as_nanos(),
             now_unix_ns: u64::try_from(since_1970.as_nanos()).unwrap_or(u64::MAX),
             last_contact_at_ns: timeline.last_heard.as_nanos(),

@@ -88,6 +88,8 @@ impl AtmUsage {
                 dropped: counts.dropped,
                 client_resets: counts.client_resets,
                 server_resets: counts.server_resets,
+                connects: counts.connects,
+                connect_us: counts.connect_us,
             };
             (path, traffic)
         });

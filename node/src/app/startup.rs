@@ -265,6 +265,7 @@ impl Startup {
             sessions: Arc::clone(&self.sessions),
             health,
             scraping: Default::default(),
+            probing: Default::default(),
             sums: Default::default(),
         };
         self.tasks.spawn(Arc::new(web).run());
@@ -562,7 +563,7 @@ impl Startup {
             dataplane: dataplane(),
             file: shared.file.clone(),
             health,
-            timeline: Arc::clone(&api.timeline),
+            takeover: Arc::clone(&api.takeover),
             unsaved_epoch: Default::default(),
         };
         tasks.spawn(driver.run(requests));

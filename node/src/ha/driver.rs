@@ -55,7 +55,7 @@ pub(crate) struct Driver {
     pub(crate) file: ClusterFile,
     pub(crate) health: HealthView,
     /// The timestamps of the latest failover, which the API reads.
-    pub(crate) timeline: Arc<Mutex<Timeline>>,
+    pub(crate) takeover: Arc<Mutex<super::last_takeover::LastTakeover>>,
     /// The latest epoch that this ATM has chosen alone, until it is on disk.
     pub(crate) unsaved_epoch: watch::Sender<Option<model::ids::Epoch>>,
 }

@@ -2,6 +2,7 @@
 
 mod actions;
 pub(crate) mod driver;
+pub(crate) mod last_takeover;
 mod link;
 pub(crate) mod moves;
 mod repair;

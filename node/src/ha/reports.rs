@@ -11,6 +11,7 @@ use model::ids::Epoch;
 use tracing::{info, trace, warn};
 
 use super::driver::{Driver, Responder};
+use super::last_takeover::LastTakeover;
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
 use crate::timing::millis;
@@ -39,6 +40,7 @@ impl Reporter {
             Report::Elected(term) => {
                 self.suspicion = std::mem::take(&mut *node.why_elected.lock());
                 self.silence = node.lease.silence();
+                driver.takeover.lock().keep_first_frames(node);
                 info!(term, "elected");
             }
             Report::SteppingDown { to, why } => {
@@ -50,7 +52,12 @@ impl Reporter {
             }
             Report::StepDownTimedOut => warn!("leadership transfer timed out"),
             Report::Acquired(term, timeline) => {
-                *driver.timeline.lock() = timeline;
+                if node.lease.standalone_report().serving.is_some() {
+                    driver.takeover.lock().timeline.epoch = timeline.epoch;
+                } else {
+                    let before = node.state_machine.predecessor();
+                    *driver.takeover.lock() = LastTakeover::new(node, timeline, before.as_ref());
+                }
                 trace_claim(timeline);
                 let why = self.why_elected(node);
                 info!(why, "reason for the election");
@@ -64,7 +71,10 @@ impl Reporter {
                     "lease acquired"
                 );
             }
-            Report::Timeline(timeline) => *driver.timeline.lock() = timeline,
+            Report::TookOverAlone(timeline) => {
+                let before = node.read_group(|state| state.leader_epoch().cloned());
+                *driver.takeover.lock() = LastTakeover::new(node, timeline, before.as_ref());
+            }
             Report::Deposed(Epoch(epoch)) => {
                 let left_ms = millis(node.lease.left());
                 info!(epoch, left_ms, "lost leadership; the lease will expire");

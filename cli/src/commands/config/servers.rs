@@ -127,6 +127,7 @@ async fn keep_last_server(global: &Global, names: &BTreeSet<&str>) -> Result<(),
         let wanted = v1::GetStatusRequest {
             members_max: proto::MEMBERS_MAX,
             select: (*name).to_owned(),
+            history: false,
         };
         let status = status::request(global, &wanted).await?;
         if let Some(place) = status.count_leaving(name, &mut leaving) {

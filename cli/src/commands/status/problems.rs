@@ -37,28 +37,7 @@ struct Entry {
 /// Renders the verdict, the problems and the notices. With `all`, nothing is folded.
 pub(super) fn render(status: &v1::GetStatusResponse, all: bool, color: bool) -> String {
     let assessment = check::assessment(status);
-    let verdict = match assessment.level() {
-        Level::Ok if status.virtual_hosts.iter().all(|it| it.services.is_empty()) => {
-            "every address has an owner, and any one ATM may fail"
-        }
-        Level::Ok => "every service has a server, and any one ATM may fail",
-        Level::Warning
-            if assessment
-                .problems
-                .iter()
-                .any(|it| it.kind() == Kind::Unverified) =>
-        {
-            "nothing shows that all clients are served"
-        }
-        Level::Warning => "clients are served, but something needs attention",
-        Level::Critical => "some clients are not served",
-        Level::Unspecified => assessment.summary.as_str(),
-    };
-    let verdict = match (assessment.level(), status.problems_of_parts().next()) {
-        (Level::Ok, Some(_)) => "any one ATM may fail, but a part has problems of its own",
-        _ => verdict,
-    };
-    let mut text = headline(assessment.level(), verdict, color);
+    let mut text = headline(assessment.level(), &assessment.headline, color);
     let servers = status.servers.iter();
     let servers: BTreeMap<&str, _> = servers.map(|it| (it.name.as_str(), it)).collect();
     let problems = assessment.problems.iter().chain(status.problems_of_parts());

@@ -1,16 +1,17 @@
 //! Renders the tree of VIPs, services and servers, and folds it until it fits on a screen.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Add;
 
 use proto::admin::v1;
+use proto::admin::v1::health::{Severity, State};
 
 use super::{ABSENT, address, state};
 use crate::commands::shares::format_rate;
 use crate::output::count;
-use crate::table::{Cell, Column, Table, Tone};
+use crate::table::{Cell, Column, Table};
 
 /// The number of rows that a folded tree may have.
 const ROWS_MAX: usize = 40;
@@ -51,17 +52,6 @@ impl Fold {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Health {
-    Up,
-    /// A server is out of rotation on purpose, or has no verdict yet.
-    Limited,
-    /// A server is down.
-    Degraded,
-    /// Clients are not served.
-    Down,
-}
-
 #[derive(Clone, Copy, Default)]
 struct Load {
     connections: u64,
@@ -98,7 +88,9 @@ struct Node {
     method: String,
     state: Cell,
     weight: Option<Cell>,
-    health: Health,
+    health: v1::Health,
+    /// The worst severity of this row and those below it.
+    worst: Severity,
     load: Load,
     children: Vec<Node>,
 }
@@ -182,39 +174,25 @@ fn rates(paths: &[v1::TrafficPath]) -> Rates<'_> {
 fn vips(status: &v1::GetStatusResponse, rates: &Rates<'_>) -> Vec<Node> {
     let servers = status.servers.iter();
     let servers: BTreeMap<&str, _> = servers.map(|it| (it.name.as_str(), it)).collect();
-    let is_served = status.active.is_some() || !status.heard_active.is_empty();
-    let unserved = status.addresses.iter().filter(|it| match it.shared {
-        true => it.announced_by.is_empty(),
-        false => it.holder.is_empty(),
-    });
-    let unserved = BTreeSet::from_iter(unserved.map(|it| &it.address));
+    let states = status.address_states();
     let mut vips = Vec::new();
     for host in &status.virtual_hosts {
         for vip in &host.addresses {
             let services = host.services.iter().filter(|it| it.vip == *vip);
             let children: Vec<Node> = services.map(|it| service(it, &servers, rates)).collect();
             // Addresses without services appear in the table of floating addresses instead.
-            let Some(worst) = children.iter().map(|child| child.health).max() else {
+            if children.is_empty() {
                 continue;
-            };
-            let is_claimed = status.conflicts.iter().any(|it| it.vip == *vip);
-            let (health, state) = match worst {
-                // A VIP without servers also loses its routes. Report the servers as the cause.
-                _ if !is_served || (unserved.contains(vip) && worst != Health::Down) => {
-                    (Health::Down, Cell::new("not-served", Tone::Bad))
-                }
-                _ if is_claimed => (Health::Down, Cell::new("conflict", Tone::Bad)),
-                Health::Down => (worst, Cell::new("no-server", Tone::Bad)),
-                Health::Degraded => (worst, Cell::new("degraded", Tone::Warning)),
-                Health::Limited | Health::Up => (worst, Cell::new("up", Tone::Good)),
-            };
+            }
+            let health = states.get(vip).copied();
             vips.push(Node {
                 name: host.name.clone(),
                 address: vip.clone(),
                 method: ABSENT.to_owned(),
-                state,
+                state: state(health),
                 weight: None,
-                health,
+                health: health.cloned().unwrap_or_default(),
+                worst: worst(health, &children),
                 load: total(&children),
                 children,
             });
@@ -239,17 +217,12 @@ fn service(
         Some(server(member, known, offered_as, rate.copied()))
     });
     let children: Vec<Node> = members.collect();
-    let configured = service.servers_configured;
-    let up = service
-        .servers_up
-        .saturating_sub(service.fallbacks_up)
-        .min(configured);
-    let text = format!("{up}/{configured} up");
-    let (health, state) = match service.servers_accepting {
-        0 => (Health::Down, Cell::new("no-server", Tone::Bad)),
-        _ if up < configured => (Health::Degraded, Cell::new(text, Tone::Warning)),
-        _ => (Health::Up, text.into()),
-    };
+    let health = service.health.clone().unwrap_or_default();
+    let mut state = state(Some(&health));
+    if matches!(health.state(), State::Up | State::Degraded) {
+        let (up, configured) = (service.regular_servers_up(), service.servers_configured);
+        state = Cell::new(format!("{up}/{configured} up"), state.tone());
+    }
     let rate = rates.into_iter().flat_map(BTreeMap::values);
     let counts = Load {
         connections: service.connections,
@@ -264,7 +237,8 @@ fn service(
         method: service.scheduler.clone(),
         state,
         weight: None,
-        health: children.iter().map(|it| it.health).fold(health, Ord::max),
+        worst: worst(Some(&health), &children),
+        health,
         load: rate.copied().fold(counts, Add::add),
         children,
     }
@@ -276,26 +250,13 @@ fn server(
     service: &str,
     rate: Option<Load>,
 ) -> Node {
-    let state = match server.service(service) {
-        _ if member.removed => Cell::new("removed", Tone::Warning),
-        // The member is up at this VIP, even if the check fails at another.
-        Some(offer) if member.up => state(&v1::ServerServiceStatus {
-            healthy: true,
-            down: None,
-            ..offer.clone()
-        }),
-        Some(_) | None => Cell::new("down", Tone::Bad),
-    };
     Node {
         name: member.server.clone(),
         address: address(server),
         method: server.method.clone(),
-        health: match state.tone() {
-            Tone::Bad => Health::Degraded,
-            Tone::Warning => Health::Limited,
-            Tone::Plain | Tone::Good => Health::Up,
-        },
-        state,
+        health: member.health.clone().unwrap_or_default(),
+        worst: worst(member.health.as_ref(), &[]),
+        state: state(member.health.as_ref()),
         weight: Some(match server.service(service) {
             Some(offer) => super::weight(member.weight, offer),
             None => member.weight.into(),
@@ -307,6 +268,21 @@ fn server(
             ..rate.unwrap_or_default()
         },
         children: Vec::new(),
+    }
+}
+
+/// Returns the worst severity of a row and its children. Spare and unknown rows fold like good ones.
+fn worst(own: Option<&v1::Health>, children: &[Node]) -> Severity {
+    let all = children.iter().map(|it| it.worst);
+    let all = all.chain(own.map(v1::Health::severity));
+    all.fold(Severity::Good, Ord::max)
+}
+
+impl Node {
+    /// Orders the rows by urgency. Those of one rank share a row when they are folded.
+    fn rank(&self) -> (Severity, Severity, State) {
+        let own = self.health.severity().max(Severity::Good);
+        (own, self.worst, self.health.state())
     }
 }
 
@@ -330,7 +306,7 @@ impl Rows {
         let mut rest = Vec::new();
         // Summarising a single sibling would not save a row.
         if siblings.len().saturating_sub(1) > fold.siblings_max[level] {
-            shown.sort_by_key(|node| Reverse(node.health));
+            shown.sort_by_key(|node| Reverse(node.rank()));
             rest = shown.split_off(fold.siblings_max[level]);
         }
         for node in shown {
@@ -338,7 +314,7 @@ impl Rows {
                 return;
             }
             self.push(node, level);
-            let depth = match node.health == Health::Up {
+            let depth = match node.worst == Severity::Good {
                 true => fold.healthy_depth,
                 false => fold.troubled_depth,
             };
@@ -348,22 +324,17 @@ impl Rows {
                 self.is_folded |= !node.children.is_empty();
             }
         }
-        for same in rest.chunk_by(|one, other| one.health == other.health) {
+        for same in rest.chunk_by(|one, other| one.rank() == other.rank()) {
             self.is_folded = true;
-            let health = same.first().map_or(Health::Up, |node| node.health);
-            let state = match (health, level) {
-                (Health::Up, _) | (Health::Limited, 0 | 1) => Cell::from("up"),
-                (Health::Limited, _) => Cell::new("other", Tone::Warning),
-                (Health::Degraded, 0 | 1) => Cell::new("degraded", Tone::Warning),
-                (Health::Degraded | Health::Down, _) => Cell::new("down", Tone::Bad),
-            };
+            let first = same[0];
             let others = Node {
                 name: count(same.len(), &format!("more {}", NOUNS[level])),
                 address: ABSENT.to_owned(),
                 method: ABSENT.to_owned(),
-                state,
+                state: state(Some(&first.health)),
                 weight: None,
-                health,
+                health: first.health.clone(),
+                worst: first.worst,
                 load: total(same.iter().copied()),
                 children: Vec::new(),
             };

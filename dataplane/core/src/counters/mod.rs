@@ -282,6 +282,10 @@ impl Counters {
         self.by_service.count_reset(labels, direction);
     }
 
+    pub(crate) fn count_connect(&mut self, labels: FlowLabels, time: std::time::Duration) {
+        self.by_service.count_connect(labels, time);
+    }
+
     pub(crate) const fn count_event(&mut self, event: Event) {
         self.events[event as usize] += 1;
     }

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use model::ids::{ServerId, VirtualServiceId};
 
@@ -13,7 +14,7 @@ use crate::flow::Direction;
 use crate::hashing::ConfigMap;
 use crate::{Event, FlowLabels, Verdict};
 
-/// The maximum number of 80-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
+/// The maximum number of 96-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
 /// each. Once the limit is reached, frames without a row are counted only in the totals.
 const ROWS_MAX: usize = 65_536;
 
@@ -36,6 +37,8 @@ struct Counts {
     retries: u64,
     /// By the client, and by the server.
     resets: [u64; 2],
+    /// The timed handshakes, and the sum of their times in microseconds.
+    connects: [u64; 2],
 }
 
 /// The connections of one virtual service on one server, and their errors.
@@ -47,6 +50,9 @@ pub struct ConnectionCounts {
     /// The open connections that the client or the server has ended with an RST.
     pub client_resets: u64,
     pub server_resets: u64,
+    /// The handshakes that were timed, and the sum of their times in microseconds.
+    pub connects: u64,
+    pub connect_us: u64,
     /// The frames that the forwarder has dropped.
     pub dropped: u64,
 }
@@ -149,6 +155,13 @@ impl ServiceCounters {
         self.update(labels, Verdict::Transmit, false, |it| it.resets[by] += 1);
     }
 
+    pub(crate) fn count_connect(&mut self, labels: FlowLabels, time: Duration) {
+        let micros = u64::try_from(time.as_micros()).unwrap_or_default();
+        self.update(labels, Verdict::Transmit, false, |it| {
+            it.connects = [it.connects[0] + 1, it.connects[1] + micros];
+        });
+    }
+
     #[inline]
     fn update(
         &mut self,
@@ -196,6 +209,8 @@ impl ServiceCounters {
                 sum.retries += counts.retries;
                 sum.client_resets += counts.resets[0];
                 sum.server_resets += counts.resets[1];
+                sum.connects += counts.connects[0];
+                sum.connect_us += counts.connects[1];
                 if let Some((Verdict::Drop(_), _)) = row.end() {
                     sum.dropped += counts.frames;
                 }

@@ -116,6 +116,7 @@ impl Forwarder {
             if let Some(earlier) = self.offloader.echoes.waiting.remove(&report.flow) {
                 self.settle(&earlier, maps, now, out);
             }
+            self.pipeline.time_handshake(&report);
             match noting {
                 Some(noting) => self.await_echo(report, noting, maps, now, out),
                 None => self.pipeline.replay(&report, now, out),

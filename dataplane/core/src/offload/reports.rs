@@ -6,6 +6,7 @@ use std::num::NonZeroU16;
 use conf::Protocol;
 use dataplane_maps::{self as maps, Maps, Report};
 use dataplane_wire::tcp::{self, Tcp};
+use model::Instant;
 use model::connections::Binding;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::notes::{Item, Note, Stamp};
@@ -22,6 +23,7 @@ pub(crate) struct Reported {
     pub(crate) is_reply: bool,
     /// Set if the kernel has inserted the connection's bindings for this packet.
     pub(crate) is_new: bool,
+    pub(crate) at: Instant,
 }
 
 impl Reported {
@@ -45,6 +47,7 @@ impl Reported {
             segment,
             is_reply: report.is_reply != 0,
             is_new: report.is_new != 0,
+            at: Instant::from_nanos(report.at),
         })
     }
 }

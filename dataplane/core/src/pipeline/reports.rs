@@ -52,6 +52,18 @@ impl Pipeline {
         }
     }
 
+    /// Call this before the packet is replayed, which would time it by the later clock of the engine.
+    pub(crate) fn time_handshake(&mut self, report: &Reported) {
+        let &Reported {
+            flow, server, at, ..
+        } = report;
+        let (flows, segment) = (&mut self.flows, &report.segment);
+        match report.is_reply {
+            true => flows.time_reply(&mut self.counters, (flow, server), segment, at),
+            false => flows.time_request(&self.routing.table, server, segment, at),
+        }
+    }
+
     /// Like [`replay`](Self::replay), for a SYN that the kernel has noted.
     pub(crate) fn replay_noted(
         &mut self,

@@ -131,6 +131,7 @@ impl Context<'_> {
             }
         };
         connections.set_initial_sequence(id, first.sequence);
+        (self.flows).time_request(&self.routing.table, owner.1.server, first, now);
         if first.kind == SegmentKind::Syn
             && let Ok(service) = self.service_mut(owner.0)
         {

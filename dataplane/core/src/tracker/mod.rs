@@ -1,6 +1,7 @@
 //! Manages the life cycle of connections, and keeps replication and the counters in step with the
 //! connection table.
 
+mod connect_times;
 pub(crate) mod context;
 mod drops;
 mod handshakes;
@@ -11,12 +12,13 @@ pub(crate) mod switchover;
 
 use std::net::IpAddr;
 
-use conf::Protocol;
+use conf::{ForwardingMethod, Protocol};
 use model::Instant;
 use model::connections::ConnectionChange;
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 
+use self::connect_times::ConnectTimes;
 use self::lost_handshakes::LostHandshakes;
 use self::refusals::Refusals;
 use self::server_sockets::SocketLists;
@@ -28,7 +30,7 @@ use crate::flow::{Direction, Flow};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
 use crate::table::services::ServiceTable;
-use crate::transport::Segment;
+use crate::transport::{Segment, SegmentKind};
 use crate::{Counters, DropReason, Event, FlowLabels, HashSeed, Limits, Sink, nat};
 
 /// The destination of all fragments of one datagram.
@@ -52,6 +54,7 @@ pub(crate) struct FlowTracker {
     pub(crate) connections: Connections,
     /// See [`Forwarder::sample_transfers`](crate::Forwarder::sample_transfers).
     pub(crate) samples_transfers: bool,
+    connect_times: ConnectTimes,
     pub(crate) lost_handshakes: LostHandshakes,
     pub(crate) refusals: Refusals,
     pub(crate) socket_lists: SocketLists,
@@ -66,6 +69,7 @@ impl FlowTracker {
         Self {
             connections: Connections::new(limits, seed),
             samples_transfers: false,
+            connect_times: ConnectTimes::default(),
             lost_handshakes: LostHandshakes::default(),
             refusals: Refusals::default(),
             socket_lists: SocketLists::default(),
@@ -132,7 +136,41 @@ impl FlowTracker {
         if segment.closes() {
             self.observe(counters, id, (segment, Direction::ToClient), now);
         }
+        let (flow, binding) = self.connections[id].owner();
+        self.time_reply(counters, (flow, binding.server), segment, now);
         self.connections.touch_reverse(id, segment.kind, now);
+    }
+
+    /// Begins to time a handshake, if `first` is a SYN whose reply will pass this ATM.
+    #[inline]
+    pub(crate) fn time_request(
+        &mut self,
+        table: &ServiceTable,
+        server: ServerId,
+        first: &Segment,
+        at: Instant,
+    ) {
+        let is_nat = || {
+            table
+                .server(server)
+                .is_ok_and(|it| it.method == ForwardingMethod::Nat)
+        };
+        if first.kind == SegmentKind::Syn && is_nat() {
+            self.connect_times.begin(first, at);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn time_reply(
+        &mut self,
+        counters: &mut Counters,
+        (flow, server): (Flow, ServerId),
+        reply: &Segment,
+        at: Instant,
+    ) {
+        if let Some(time) = self.connect_times.end(reply, at) {
+            counters.count_connect(context::labels(flow, server), time);
+        }
     }
 
     /// Shows a segment to the log before it changes a connection's state, and counts a reset.

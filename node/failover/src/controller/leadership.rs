@@ -144,7 +144,6 @@ impl Leadership {
             Next::QueryLeaseWait { term, longest } => {
                 let until = cx.leases.leader.wait_until(term, longest);
                 self.failover.complete(ActionResult::LeaseWait(until), now);
-                cx.report(Report::Timeline(self.failover.timeline()));
             }
             Next::Begin {
                 term,

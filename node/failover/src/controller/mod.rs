@@ -245,9 +245,8 @@ pub enum Report {
     StepDownTimedOut,
     /// The leader lease of this term has begun.
     Acquired(Term, Timeline),
-    /// The timeline of a takeover, reported when the lease wait starts. A takeover without a quorum
-    /// reports it on acquiring the lease.
-    Timeline(Timeline),
+    /// The timeline of a takeover without a quorum, reported when its lease begins.
+    TookOverAlone(Timeline),
     Deposed(Epoch),
     /// The successor has caught up, so the switchover goes ahead.
     SwitchingOver {

@@ -97,7 +97,7 @@ impl Standalone {
         cx.wake_at(step.wake);
         if let Some(Change::TookOver(_)) = step.change {
             self.takeover.claimed = now;
-            cx.report(Report::Timeline(self.takeover));
+            cx.report(Report::TookOverAlone(self.takeover));
         }
         cx.step.reports.extend(step.change.map(Report::Standalone));
         match step.task {

@@ -15,7 +15,7 @@ impl Problems {
     /// Checks that every ATM that should forward has a lease.
     pub(super) fn check_node_leases(&mut self, status: &GetStatusResponse) {
         for atm in voters(status).filter(|atm| atm.reachable && atm.disabled_by.is_empty()) {
-            if matches!(atm.node_lease.as_str(), "none" | "revoked") {
+            if lacks_node_lease(atm) {
                 let name = &atm.name;
                 let text = format!("{name} is not allowed to forward at present: see its log");
                 self.add(Kind::NoNodeLease, name, "", text);
@@ -109,6 +109,10 @@ impl Problems {
             self.add(Kind::NotAnnounced, name, address, text);
         }
     }
+}
+
+pub(super) fn lacks_node_lease(atm: &AtmStatus) -> bool {
+    matches!(atm.node_lease.as_str(), "none" | "revoked")
 }
 
 /// Returns true if an ATM could serve an address. If not, other checks report the reason.

@@ -11,7 +11,8 @@ use proto::admin::v1::{
     VirtualServiceStatus,
 };
 
-use super::{NO_PART, Problems, voters};
+use super::{NO_PART, Problems, subject, voters};
+use crate::health::evidence::is_refusal;
 
 impl Problems {
     /// Checks that there is evidence for each service and floating address of `part`.
@@ -81,10 +82,6 @@ fn kind(evidence: &Evidence) -> Kind {
         true => Kind::ClientsFail,
         false => Kind::Unverified,
     }
-}
-
-fn subject(service: &VirtualServiceStatus) -> String {
-    format!("{}@{}", service.name, service.vip)
 }
 
 /// The parts of a status that the messages need.
@@ -199,7 +196,7 @@ impl<'a> Context<'a> {
         let (has_agent, error) = (report.is_some(), report.map_or("", |it| &it.error));
         let remedy = match known.map_or("", |it| it.method.as_str()) {
             _ if !error.is_empty() => format!("its atmd reports: {error}"),
-            _ if failure.contains("refused") => {
+            _ if is_refusal(failure) => {
                 format!("its program must listen on {protocol} port {port} for {vip}")
             }
             "nat" => format!(

@@ -7,12 +7,14 @@
 mod addresses;
 mod evidence;
 mod parts;
+mod states;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use model::health::Mode;
 use model::planted::{self, Bug};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::atm_status::Role;
@@ -24,26 +26,31 @@ use proto::admin::v1::{
 };
 
 pub(super) use self::parts::service_statuses;
-use super::convert::SECOND_PRIMARY;
+pub(super) use self::states::add_states;
 use crate::cluster::monitor::Kind as ConditionKind;
+use crate::server_state::SECOND_PRIMARY;
 
 /// A notice that needs an operator. The cluster is not OK while one exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Warning {
     /// The name of the ATM or server that is concerned.
     pub(super) host: String,
-    /// The name of the ATM's condition, or [`SERVER_TOPIC`].
-    pub(super) topic: &'static str,
+    /// The ATM's condition. `None` if the warning is about a server agent.
+    pub(super) kind: Option<ConditionKind>,
     /// The condition's subject, if it has one.
     pub(super) subject: String,
     pub(super) text: String,
 }
 
-/// The topic of the warnings about server agents.
-pub(super) const SERVER_TOPIC: &str = "server-agent";
+impl Warning {
+    /// Returns true if it says that another program still has the addresses (ADR-0047).
+    pub(super) fn is_of_migration(&self) -> bool {
+        self.kind == Some(ConditionKind::Migration)
+    }
+}
 
-/// The topic of the active ATM's notice that another program still has the addresses (ADR-0047).
-pub(super) const MIGRATION_TOPIC: &str = ConditionKind::Migration.name();
+/// The topic of the warnings about server agents.
+const SERVER_TOPIC: &str = "server-agent";
 
 /// The minimum number of voters needed to keep a quorum after one fails.
 const VOTERS_MIN: usize = 3;
@@ -62,7 +69,7 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     problems.check_weights(status);
     problems.check_tie_breaker(status);
     // The addresses of a cluster that is in migration mode are expected to be elsewhere.
-    let is_migrating = warnings.iter().any(|it| it.topic == MIGRATION_TOPIC);
+    let is_migrating = warnings.iter().any(Warning::is_of_migration);
     if status.active.is_some() {
         problems.check_redundancy(status);
         problems.check_election(status, warnings);
@@ -84,7 +91,11 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
         problems.add(Kind::BeaconOnly, own, active, text);
     } else {
         // Skip the server checks, because this ATM's replica may be arbitrarily stale.
-        problems.add(Kind::NoActiveAtm, "", "", "no ATM is active".to_owned());
+        let text = match is_cut_off(status) {
+            true => format!("no ATM is active that {} can reach", status.answered_by),
+            false => "no ATM is active".to_owned(),
+        };
+        problems.add(Kind::NoActiveAtm, "", "", text);
     }
     for conflict in status.conflicts.iter().filter(|_| !is_migrating) {
         let text = format!("{} is claimed by another host", conflict.vip);
@@ -92,16 +103,19 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     }
     for Warning {
         host,
-        topic,
+        kind,
         subject,
         text,
     } in warnings
     {
         let is_held = |it: &AddressStatus| it.address == *subject && it.holder == *host;
-        let stops_owner = ConditionKind::from_name(topic).is_some_and(|it| it.rule().stops_owner);
+        let stops_owner = kind.is_some_and(|it| it.rule().stops_owner);
+        let is_repeated =
+            *kind == Some(ConditionKind::MembersChanging) && !status.membership_change.is_empty();
         if stops_owner && status.addresses.iter().any(is_held) {
             problems.add(Kind::ClientsFail, host, subject, text.clone());
-        } else if *text != status.membership_change {
+        } else if !is_repeated {
+            let topic = kind.map_or(SERVER_TOPIC, ConditionKind::name);
             problems.add(Kind::Notice, host, topic, text.clone());
         }
     }
@@ -145,6 +159,7 @@ impl Problems {
             level: worst.unwrap_or(Level::Ok).into(),
             summary: summary(&problems, context),
             problems,
+            ..Assessment::default()
         }
     }
 
@@ -303,8 +318,7 @@ impl Problems {
     fn check_election(&mut self, status: &GetStatusResponse, warnings: &[Warning]) {
         let has = |atm: &AtmStatus, is_wanted: fn(ConditionKind) -> bool| {
             let own = warnings.iter().filter(|it| it.host == atm.name);
-            own.filter_map(|it| ConditionKind::from_name(it.topic))
-                .any(is_wanted)
+            own.filter_map(|it| it.kind).any(is_wanted)
         };
         let active = status.active.as_deref().unwrap_or_default();
         let (mut good, mut bad) = (0, Vec::new());
@@ -345,7 +359,7 @@ impl Problems {
                 only_server,
                 ..
             } = service;
-            let subject = format!("{name}@{vip}");
+            let subject = subject(service);
             // An operator who leaves a service one server means that. Report it only if another one
             // has failed, or if that server is also an ATM (P13).
             let expected = service
@@ -499,12 +513,27 @@ fn voters(status: &GetStatusResponse) -> impl Iterator<Item = &AtmStatus> {
     status.atms.iter().filter(|atm| atm.role() != Role::Joining)
 }
 
+/// Returns true if ATMs that the responding one cannot ask may be serving.
+fn is_cut_off(status: &GetStatusResponse) -> bool {
+    let unreachable = voters(status).filter(|atm| !atm.reachable).count();
+    let may_serve = match status.tie_breaker {
+        Some(_) => status.atms.iter().any(|atm| !atm.reachable),
+        None => unreachable * 2 > voters(status).count(),
+    };
+    status.active.is_none() && (may_serve || !status.heard_active.is_empty())
+}
+
+/// Returns the subject of the problems that concern a service.
+fn subject(service: &VirtualServiceStatus) -> String {
+    format!("{}@{}", service.name, service.vip)
+}
+
 /// Returns the enabled services of a server that have a weight. The others may well be stopped.
 fn in_rotation(server: &ServerStatus) -> impl Iterator<Item = &ServerServiceStatus> {
     server
         .services
         .iter()
-        .filter(|it| it.mode == "enabled" && it.weight > 0)
+        .filter(|it| it.mode == Mode::Enabled.as_str() && it.weight > 0)
 }
 
 fn lacks_bgp_session(atm: &AtmStatus) -> bool {

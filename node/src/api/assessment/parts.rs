@@ -25,7 +25,7 @@ pub(in crate::api) fn service_statuses(
         }
     }
     let judge = |service: &VirtualServiceStatus| {
-        let subject = format!("{}@{}", service.name, service.vip);
+        let subject = super::subject(service);
         let wider = problems.get("").or_else(|| problems.get(&*service.vip));
         let evidence = service.evidence.as_ref().map(|it| it.state());
         match (wider, problems.get(&*subject), evidence.unwrap_or_default()) {

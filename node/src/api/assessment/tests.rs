@@ -3,7 +3,7 @@ use proto::admin::v1;
 use super::*;
 
 /// Returns the status of a healthy cluster with three ATMs, and one service on two servers.
-fn sound() -> GetStatusResponse {
+pub(super) fn sound() -> GetStatusResponse {
     let atm = |number, role: Role| AtmStatus {
         name: format!("atm{number}"),
         address: format!("10.0.0.{number}:7410"),
@@ -263,7 +263,7 @@ fn a_takeover_that_needs_a_bad_disk_or_link_is_reported() {
         shape(&mut status);
         let warnings = conditions.iter().map(|(host, kind)| Warning {
             host: (*host).to_owned(),
-            topic: kind.name(),
+            kind: Some(*kind),
             subject: String::new(),
             text: "a condition".to_owned(),
         });
@@ -447,7 +447,7 @@ fn a_server_has_problems_only_while_it_is_in_rotation() {
 fn a_warning_of_any_topic_counts() {
     let warning = Warning {
         host: "atm2".into(),
-        topic: "keys",
+        kind: ConditionKind::from_name("no-keys"),
         subject: String::new(),
         text: "the certificate of atm2 expires".into(),
     };
@@ -463,7 +463,7 @@ fn a_warning_of_any_topic_counts() {
 fn the_summary_says_once_what_all_atms_report() {
     let warnings = ["atm1", "atm2", "atm3"].map(|host| Warning {
         host: host.into(),
-        topic: "server-certificate-expired",
+        kind: ConditionKind::from_name("server-certificate-expired"),
         subject: "web on serv1".into(),
         text: "it has expired".into(),
     });

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use dataplane_core::Verdict;
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
+use proto::admin::v1::failover_timeline::Kind;
 
 use super::Web;
 use super::scrape::{Labels, Scrape};
@@ -62,16 +63,18 @@ impl Web {
             if status.active.is_some() || api.node.is_forwarding() {
                 scrape.connections(&status, &counters.by_path);
             }
-            if let Some(timeline) = &status.last_failover {
-                scrape.failover(timeline);
+            if let Some(timeline) = status.last_failover.filter(|it| it.kind() != Kind::Start) {
+                scrape.failover(&timeline);
             }
-            own = status.assessment.filter(|_| status.active.is_some());
+            own = status.active.is_some().then_some(status);
         }
         // A backup cannot assess the cluster, so it exports the leader's assessment.
-        let assessment = match own {
-            Some(assessment) => assessment,
-            None => self.assessment().await,
+        let status = match own {
+            Some(status) => status,
+            None => self.cluster_status().await,
         };
+        scrape.states(&status);
+        let assessment = status.assessment.unwrap_or_default();
         scrape.add("atm_ready", &[], self.is_ready(&assessment));
         scrape.assessment(&assessment);
         if !self.settings.metrics_by_server {
@@ -92,6 +95,26 @@ impl Scrape {
                 ("subject", &problem.subject),
             ];
             self.add("atm_problem", labels, true);
+        }
+    }
+
+    fn states(&mut self, status: &v1::GetStatusResponse) {
+        let mut add = |name, labels: Labels<'_>, health: &Option<v1::Health>| {
+            let word = health.as_ref().map(v1::Health::word).unwrap_or_default();
+            self.add(name, &[labels, &[("state", &word)]].concat(), true);
+        };
+        for it in &status.atms {
+            add("atm_member_state", &[("atm", &it.name)], &it.health);
+        }
+        for it in &status.addresses {
+            add("atm_address_state", &[("address", &it.address)], &it.health);
+        }
+        for it in status.virtual_hosts.iter().flat_map(|it| &it.services) {
+            let labels: Labels<'_> = &[("service", &it.name), ("vip", &it.vip)];
+            add("atm_service_state", labels, &it.health);
+        }
+        for it in &status.servers {
+            add("atm_server_state", &[("server", &it.name)], &it.health);
         }
     }
 
@@ -301,6 +324,9 @@ impl Scrape {
         self.add_traffic(names, labels, &traffic);
         self.add("atm_service_opened_total", labels, traffic.opened);
         self.add("atm_service_retries_total", labels, traffic.retries);
+        let time = Duration::from_micros(traffic.connect_us);
+        self.add("atm_service_connects_total", labels, traffic.connects);
+        self.add_time("atm_service_connect_seconds_total", labels, time);
         let resets = [
             ("client", traffic.client_resets),
             ("server", traffic.server_resets),

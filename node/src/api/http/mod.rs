@@ -53,8 +53,10 @@ pub(crate) struct Web {
     pub(crate) admin: AdminService,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) health: HealthReporter,
-    /// Serializes scrapes and readiness probes, and holds the earliest start of the next one.
+    /// Serializes the scrapes, and holds the earliest start of the next one.
     pub(crate) scraping: Mutex<Option<Instant>>,
+    /// The same for readiness probes. A scrape may wait seconds for an ATM that is frozen.
+    pub(crate) probing: Mutex<Option<Instant>>,
     pub(crate) sums: parking_lot::Mutex<scrape::Sums>,
 }
 
@@ -148,7 +150,7 @@ impl Web {
             "/livez" => (server::TEXT, self.liveness().await.map(ok)),
             "/readyz" => (
                 server::TEXT,
-                server::serialize(&self.scraping, self.readiness()).await,
+                server::serialize(&self.probing, self.readiness()).await,
             ),
             _ => {
                 return server::response(
@@ -178,7 +180,7 @@ impl Web {
 
     /// The readiness probe. Its response is the line that `atmctl status --check` prints.
     async fn readiness(&self) -> Result<String, String> {
-        let assessment = self.assessment().await;
+        let assessment = self.cluster_status().await.assessment.unwrap_or_default();
         if self.is_ready(&assessment) {
             Ok(assessment.line() + "\n")
         } else {
@@ -186,14 +188,17 @@ impl Web {
         }
     }
 
-    /// Returns the assessment that `atmctl` would receive from this ATM. This is the leader's
-    /// assessment if the leader responds.
-    async fn assessment(&self) -> v1::Assessment {
+    /// Returns the status that `atmctl` would receive from this ATM. This is the leader's status if
+    /// the leader responds.
+    async fn cluster_status(&self) -> v1::GetStatusResponse {
         let request = tonic::Request::new(v1::GetStatusRequest::default());
         match self.admin.get_status(request).await {
-            Ok(status) => status.into_inner().assessment.unwrap_or_default(),
-            Err(refusal) => v1::Assessment {
-                summary: refusal.message().to_owned(),
+            Ok(status) => status.into_inner(),
+            Err(refusal) => v1::GetStatusResponse {
+                assessment: Some(v1::Assessment {
+                    summary: refusal.message().to_owned(),
+                    ..Default::default()
+                }),
                 ..Default::default()
             },
         }

@@ -35,6 +35,7 @@ use tokio::sync::Notify;
 use crate::cluster::{Node, monitor};
 use plan::{Plan, PlannedService};
 pub(crate) use ports::sample_at_start;
+pub(crate) use probe::is_refusal;
 use schedule::Schedule;
 pub(crate) use task::run;
 
@@ -367,9 +368,7 @@ impl Evidence {
                         floating.evidence.push(found);
                         let mut closed = view.closed_ports(endpoint, &planned.atms);
                         // Only that ATM can tell whether its listeners explain a refusal.
-                        closed.retain(|it| {
-                            !(planned.needs_listeners && probe::is_refusal(&it.failure))
-                        });
+                        closed.retain(|it| !(planned.needs_listeners && is_refusal(&it.failure)));
                         floating.closed_ports.extend(closed);
                     }
                 }
@@ -545,7 +544,7 @@ impl<'a> View<'a> {
         let all = Vec::from_iter(atms.iter().map(|(atm, own)| (atm, judge(own))));
         let is_more_open = |other: &v1::Evidence, closed: &v1::Evidence| {
             other.state() == evidence::State::Probe && other.age_ms < closed.age_ms
-                || probe::is_refusal(&other.failure) && !probe::is_refusal(&closed.failure)
+                || is_refusal(&other.failure) && !is_refusal(&closed.failure)
         };
         let closed = all.iter().filter(|(_, it)| {
             !it.failure.is_empty() && all.iter().any(|(_, other)| is_more_open(other, it))

@@ -26,7 +26,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_millis(250);
 const NO_REPLY: &str = "no reply";
 
 /// Returns true if the cause of a failed probe shows that the port is closed, and not filtered.
-pub(super) fn is_refusal(why: &str) -> bool {
+pub(crate) fn is_refusal(why: &str) -> bool {
     why == io::ErrorKind::ConnectionRefused.to_string()
 }
 

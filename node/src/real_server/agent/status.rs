@@ -22,6 +22,7 @@ use tower::service_fn;
 
 use super::relay::Relay;
 use crate::real_server::wire;
+use crate::server_state::add_server_states;
 
 /// One ATM's verdicts on this server.
 #[derive(Clone, Debug)]
@@ -92,7 +93,8 @@ impl AgentState {
                 false => agent.unreachable_atms.push(name.clone()),
             }
         }
-        let servers = self.servers();
+        let mut servers = self.servers();
+        add_server_states(&mut servers, true);
         let part = self.plan.as_ref().and_then(|plan| plan.part.as_ref());
         let name = part.map_or_else(String::new, |part| part.name.clone());
         admin::GetStatusResponse {
@@ -214,6 +216,7 @@ impl AgentState {
             level: worst.unwrap_or(Level::Ok).into(),
             summary: parts.join("; "),
             problems,
+            ..Default::default()
         }
     }
 }

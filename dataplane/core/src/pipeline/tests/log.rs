@@ -107,6 +107,27 @@ fn a_line_says_which_side_has_ended_a_connection_by_full_nat() {
 }
 
 #[test]
+fn the_time_to_connect_runs_from_the_first_syn_to_the_first_syn_ack() {
+    let mut rig = logging(1);
+    for (port, flags) in [(1, SYN | ACK), (2, RST | ACK)] {
+        assert_eq!(rig.tcp(port, FULL, SYN), Verdict::Held);
+        rig.record();
+        rig.sleep(Duration::from_millis(30));
+        assert_eq!(rig.tcp(port, FULL, SYN), Verdict::Transmit);
+        let sent = rig.sent().pop().unwrap();
+        let translated = u16::from_be_bytes([sent[34], sent[35]]);
+        let next = u32::from_be_bytes(sent[38..42].try_into().unwrap()) + 1;
+        let reply = numbered(from_server((SOURCE, translated), FULL, flags, b""), 8, next);
+        for _ in 0..2 {
+            rig.sleep(Duration::from_millis(5));
+            let _forwarded = rig.raw(&reply.frame(SERVER_MAC, ATM));
+        }
+    }
+    let counts = rig.counters().connections()[&(VirtualServiceId(70), ServerId(3))];
+    assert_eq!((counts.connects, counts.connect_us), (1, 35_000));
+}
+
+#[test]
 fn refusals_and_timeouts_are_logged() {
     let mut rig = logging(1);
     let refusal = DropReason::NoServer;

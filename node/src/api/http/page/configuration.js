@@ -1,7 +1,9 @@
 // The editor of the configuration, with its check, its differences and its versions.
 
 import { ask } from "./dialogs.js";
-import { $, actionButton, badge, card, el, formatTime, note, show, sum } from "./elements.js";
+import {
+  $, actionButton, badge, card, el, formatTime, note, prose, show, sum,
+} from "./elements.js";
 import { POLL_MS, call, change, feeds, hasRole, redraw, state } from "./session.js";
 
 const TYPING_PAUSE_MS = 400;
@@ -87,7 +89,7 @@ function changesCard() {
 function findings() {
   const draw = (tone, text, line = 0, column = 1) => el("li",
     line > 0 && el("button", { onclick: () => moveCursor(line, column) }, `Line ${line}`),
-    el(`p.${tone}`, text));
+    el(`p.${tone}`, prose(text)));
   if (!state.check) return draw("plain", "Checking…");
   const { error, warnings, members, effects } = state.check;
   if (error?.violations.length === 0) return draw("bad", error.message);
@@ -136,14 +138,14 @@ function askApply() {
     el("label", "Revert unless confirmed within this many seconds", seconds),
     note("Leave it empty to apply the change without confirmation."),
   ];
-  ask("Apply the configuration", "Apply", fields, async ({ seconds = 0, comment }) => {
-    const confirm_within_ms = 1000 * Number(seconds);
-    const { version } = await change("ApplyConfig", { ...request, comment, confirm_within_ms });
+  ask("Apply the configuration", "Apply", fields, async ({ seconds = 0, comment, force }) => {
+    const options = { comment, confirm_within_ms: 1000 * Number(seconds), force: Boolean(force) };
+    const { version } = await change("ApplyConfig", { ...request, ...options });
     // Mark the text as saved, so that the next poll loads the new version.
     state.config.source = request.source;
     scrollTo(0, 0);
     return `Version ${version} is applied.`;
-  });
+  }, { canForce: true });
 }
 
 /** Shows the changed lines, with two lines around each. */

@@ -25,7 +25,7 @@ const VIEWS = {
 feeds.status = async () => {
   const began = Date.now();
   const members_max = state.view === "services" ? MEMBERS_MAX : 0;
-  state.status = await call("GetStatus", { members_max });
+  state.status = await call("GetStatus", { members_max, history: true });
   state.statusAt = Date.now();
   state.statusTook = state.statusAt - began;
   const timeline = state.status.last_failover;

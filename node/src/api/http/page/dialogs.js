@@ -1,7 +1,9 @@
 // The dialogs that explain a server, or ask before they change the cluster.
 
-import { cluster, hasOnlyFloating, judgeAtm, leaseHolder } from "./cluster.js";
-import { $, badge, el, formatDuration, listSome, note, plural, showToast } from "./elements.js";
+import { cluster, hasOnlyFloating, leaseHolder } from "./cluster.js";
+import {
+  $, badge, el, formatDuration, listSome, note, plural, prose, showToast,
+} from "./elements.js";
 import { call, change, redraw, state } from "./session.js";
 
 const EFFECT_TONES = { none: "good", limits: "warn", blocks: "bad" };
@@ -20,8 +22,13 @@ function choice(label, name, options) {
   return el("label", label, el("select", { name }, options.map(draw)));
 }
 
-/** Opens a confirmation dialog. `act` gets the field values and returns a message to show. */
-export function ask(title, verb, fields, act) {
+/**
+ * Opens a confirmation dialog. `act` gets the field values and returns a message to show. With
+ * `canForce`, a refusal reveals the field `force`.
+ */
+export function ask(title, verb, fields, act, { canForce = false } = {}) {
+  const force = el("label.row", { hidden: true },
+    el("input", { name: "force", type: "checkbox" }), "Do it all the same (--force)");
   const failure = el("p.bad", { role: "alert" });
   const submit = el("button.primary", verb);
   const onsubmit = async (event) => {
@@ -32,15 +39,16 @@ export function ask(title, verb, fields, act) {
       showToast(await act(Object.fromEntries(new FormData(event.target))));
       if (isShown()) $("dialog").close();
     } catch (error) {
-      if (isShown()) failure.textContent = error.message;
+      if (isShown()) failure.replaceChildren(...prose(error.message));
       else showToast(error.message);
+      if (canForce && error.code === "FAILED_PRECONDITION") force.hidden = false;
       submit.disabled = error.status === 409; // After a conflict, the dialog must be reopened.
     }
     redraw();
   };
   const comment = el("input", { name: "comment", maxlength: 200, autocomplete: "off" });
   openDialog(title, el("form", { onsubmit }, fields, el("label", "Comment (optional)", comment),
-    failure, el("div.row", submit, closeButton("Cancel"))));
+    failure, force, el("div.row", submit, closeButton("Cancel"))));
 }
 
 /** Asks for a new admin state. The request fails if the cluster changes in the meantime. */
@@ -48,10 +56,11 @@ function askAdminState(server, title, verb, fields, makeRequest) {
   const target = { server: server.name, expected_revision: state.status.revision };
   const services = [["", "All services"], ...server.services.map(({ name }) => [name, name])];
   ask(title, verb, [fields, choice("Service", "service", services)], async (values) => {
-    const answer = await change("SetServerState", { ...target, ...values, ...makeRequest(values) });
+    const request = { ...target, ...values, force: Boolean(values.force), ...makeRequest(values) };
+    const answer = await change("SetServerState", request);
     const load = `${server.name} ${values.service} has ${plural(answer.connections, "connection")}`;
     return answer.changed ? `Done. ${load}.` : "Nothing changed.";
-  });
+  }, { canForce: true });
 }
 
 export function askDrain(server) {
@@ -80,7 +89,7 @@ export function askWeight(server) {
 }
 
 export function successors() {
-  const isFit = (atm) => ["backup", "forwarding"].includes(judgeAtm(atm).word);
+  const isFit = (atm) => ["backup", "forwarding"].includes(atm.health.state);
   return leaseHolder() ? state.status.atms.filter(isFit) : [];
 }
 
@@ -104,12 +113,12 @@ export async function explainServer({ name }) {
   openDialog(`Does ${name} get connections?`, body, el("div.row", closeButton("Close")));
   const draw = ({ service, topic, effect, text }) => el("li",
     el("span.kind", badge({ word: topic, tone: EFFECT_TONES[effect] ?? "plain" })),
-    el("p", service && el("strong", `${service} `), text));
+    el("p", service && el("strong", `${service} `), prose(text)));
   try {
     const { conclusions, facts } = await call("ExplainServer", { server: name });
     body.replaceChildren(
-      el("div", conclusions.map((text) => el("p", text))), el("ul.list", facts.map(draw)));
+      el("div", conclusions.map((text) => el("p", prose(text)))), el("ul.list", facts.map(draw)));
   } catch (error) {
-    body.replaceChildren(el("p.bad", error.message));
+    body.replaceChildren(el("p.bad", prose(error.message)));
   }
 }

@@ -71,7 +71,13 @@ function patchNode(node, model) {
   return node;
 }
 
-export const note = (...text) => el("p.note", text);
+/** Draws the parts of a message that are in backticks as code. */
+export function prose(text) {
+  const parts = typeof text === "string" ? text.split(/`([^`]+)`/) : [text];
+  return parts.map((part, i) => (i % 2 ? el("code", part) : part));
+}
+
+export const note = (...text) => el("p.note", text.map(prose));
 export const badge = ({ word, tone }) => el(`span.badge.${tone}`, word);
 
 export function card(id, title, aside, ...body) {
@@ -111,7 +117,7 @@ export function actionButton(role, label, action, { primary = false, enabled = t
 
 let toastTimer;
 export function showToast(text) {
-  show("#toast", text);
+  show("#toast", prose(text));
   clearTimeout(toastTimer);
   toastTimer = setTimeout(() => show("#toast"), TOAST_MS);
 }

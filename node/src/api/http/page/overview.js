@@ -1,14 +1,14 @@
 // The overview: the assessment, the map of the traffic, the plots and the last failover.
 
 import {
-  LEVEL_TONES, addressesOf, cluster, condition, describeEvidence, describePlace, hasOnlyFloating,
-  hasRates, isProblem, judgeAtm, leaseHolder, perSecond, problemsFirst,
+  LEVEL_TONES, addressesOf, cluster, condition, conditionOf, countConnections, describeEvidence,
+  describePlace, hasOnlyFloating, hasRates, ifKnown, isProblem, perSecond, problemsFirst,
 } from "./cluster.js";
 import { askSwitchover, successors } from "./dialogs.js";
 import {
   $, HOUR_MS, actionButton, badge, card, el, endpoint, formatBytes, formatClock, formatCount,
-  formatDuration, formatRate, formatTime, limit, listSome, note, plural, show, spanSince, strip,
-  sum, table, viewLink,
+  formatDuration, formatRate, formatTime, limit, listSome, note, plural, prose, show, spanSince,
+  strip, sum, table, viewLink,
 } from "./elements.js";
 import { eventList } from "./events.js";
 import { call, clusterNow, feeds, isStale, state } from "./session.js";
@@ -22,8 +22,6 @@ const SERVER_BOXES_MAX = 5;
 // The numbers of rows that are shown before "Show more".
 const ADDRESSES_FIRST = 10;
 const MOVES_FIRST = 5;
-
-const MOVE_KINDS = ["active", "switchover", "addresses-moved"];
 
 feeds.traffic = async () => {
   const after_unix_ms = state.samples.at(-1)?.at_unix_ms ?? 0;
@@ -73,7 +71,7 @@ function floatingCard() {
   const row = ({ name, host, floating, ...vip }) => [
     [el("strong", `${name}/${floating.prefix_length}`), !host.startsWith(name) && note(host)],
     [badge(vip), note(vip.reason)],
-    floating.holder || "none",
+    floating.holder || (state.status.assessment.cut_off ? "unknown" : "none"),
     floating.evidence.map((evidence) => describePort(floating, evidence)),
     [`${perSecond(vip.bytesIn, formatBytes)} in, ${perSecond(vip.bytesOut, formatBytes)} out`,
       note(`${perSecond(vip.opened)} new connections`)],
@@ -90,8 +88,9 @@ function checksCard() {
   ];
   const row = (atm) => [
     el("strong", atm.name),
-    [badge(judgeAtm(atm)), note(judgeAtm(atm).reason)],
-    atm.tracked.length > 0 ? atm.tracked.map(describeCheck) : note("none"),
+    [badge(conditionOf(atm)), note(conditionOf(atm).reason)],
+    atm.tracked.length > 0 ? atm.tracked.map(describeCheck)
+      : note(atm.reachable ? "none" : "unknown"),
   ];
   return card("checks", "ATMs", null,
     table("atms", ["ATM", "State", "Tracked checks"], state.status.atms.map(row)));
@@ -100,7 +99,7 @@ function checksCard() {
 const allEvents = () => el("a", { href: "#events" }, "All events");
 
 function movesCard() {
-  const latestFirst = state.events.filter(({ kind }) => MOVE_KINDS.includes(kind)).reverse();
+  const latestFirst = [...state.status.history.moves].reverse();
   const [shown, more] = limit("moves", latestFirst, MOVES_FIRST, "move");
   return card("moves", "Past moves", allEvents(), eventList(shown.reverse()), more);
 }
@@ -108,42 +107,38 @@ function movesCard() {
 function renderNotices() {
   const { assessment, notices } = state.status;
   const all = [...new Set([...assessment.problems.map(({ text }) => text), ...notices])];
-  const markCommands = (text) => text.split("`").map((part, i) => i % 2 ? el("code", part) : part);
   $("#notices").hidden = all.length === 0;
   show("#notices summary", plural(all.length, "notice"));
   // In a large cluster, many notices are alike, and would push the plots off the first screen.
   const first = cluster().servers.length > SERVER_BOXES_MAX ? 2 : 8;
   const [shown, more] = limit("notices", all, first, "notice");
-  const draw = (text) => el("li", el("p", markCommands(text)));
+  const draw = (text) => el("li", el("p", prose(text)));
   show("#notice-list", el("ul.list", shown.map(draw)), more);
 }
 
 export function headline() {
   if (isStale()) return condition("State unknown", "plain", "The page has no recent status.");
-  const { assessment, active, answered_by, config_version } = state.status;
-  const [level, tone] = [assessment.level.toUpperCase(), LEVEL_TONES[assessment.level]];
-  const { alone, heard_active, tie_breaker } = state.status;
-  if (heard_active) {
-    return condition(`${level}: ${heard_active} is active`, tone,
-      `${answered_by} only hears its ARP frames.`);
-  }
-  if (!active) {
-    return condition(`${level}: No ATM is known to be active`, tone, `As seen by ${answered_by}.`);
-  }
-  const version = `Configuration version ${config_version}`;
-  const promise = tie_breaker?.address
-    ? ` · tie-breaker ${tie_breaker.address}; ${tie_breaker.promise}` : "";
-  const role = alone ? "serves alone" : "is active";
-  const { length } = assessment.problems;
-  const cause = length > 0 ? `${plural(length, "problem")} · ` : "";
-  return condition(`${level}: ${cause}${active} ${role}`, tone, version + promise);
+  const { level, headline: verdict } = state.status.assessment;
+  return condition(`${level.toUpperCase()}: ${verdict}`, LEVEL_TONES[level], describeActive());
+}
+
+function describeActive() {
+  const { active, alone, answered_by, config_version, heard_active, tie_breaker } = state.status;
+  if (heard_active) return `${heard_active} is active, but ${answered_by} only hears its ARP frames.`;
+  if (!active) return `No ATM is known to be active, as seen by ${answered_by}.`;
+  return [
+    `${active} ${alone ? "serves alone" : "is active"}`, `Configuration version ${config_version}`,
+    tie_breaker?.address && `tie-breaker ${tie_breaker.address}; ${tie_breaker.promise}`,
+  ].filter(Boolean).join(" · ");
 }
 
 function summary() {
   const { atms, connections, unreplicated_connections } = state.status;
   const { word, tone, reason } = headline();
   const figure = (name, value) => el("div", el("dt.note", name), el("dd", value));
-  const share = (all) => {
+  const share = (listed) => {
+    const all = listed.filter((c) => c.word !== "removed");
+    if (all.length > 0 && all.every((c) => c.word === "unknown")) return "unknown";
     const well = all.filter((c) => c.tone !== "bad").length;
     return el(well < all.length ? "span.bad" : "span",
       `${formatCount(well)} of ${formatCount(all.length)}`);
@@ -151,11 +146,11 @@ function summary() {
   return [
     el("div", el("h1", { "aria-live": "polite" }, el(`span.dot.${tone}`), word), note(reason)),
     el("dl",
-      figure("ATMs up", share(atms.map(judgeAtm))),
+      figure("ATMs up", share(atms.map(conditionOf))),
       hasOnlyFloating() ? figure("Addresses up", share(cluster().vips)) : [
         figure("Servers up", share(cluster().servers)),
-        figure("Connections", formatCount(connections)),
-        figure("Not yet replicated", formatCount(unreplicated_connections)),
+        figure("Connections", ifKnown(connections)),
+        figure("Not yet replicated", ifKnown(unreplicated_connections)),
       ]),
     actionButton("operator", "Switch over", askSwitchover, { enabled: successors().length > 0 }),
   ];
@@ -165,7 +160,7 @@ function renderMap() {
   const { atms, connections, shares } = state.status;
   const { vips, servers } = cluster();
   const clients = {
-    id: "clients", name: "Clients", tone: "plain", details: [plural(connections, "connection")],
+    id: "clients", name: "Clients", tone: "plain", details: [countConnections(connections)],
   };
   const vipNodes = group(vips, VIP_BOXES_MAX, "services", "VIP", (vip) => {
     const uses = listSome(vip.services.map(({ name }) => name));
@@ -175,15 +170,15 @@ function renderMap() {
     return { ...vip, id: `vip-${vip.host}-${vip.name}`, details };
   });
   const atmNodes = atms.map((atm) => ({
-    id: `atm-${atm.name}`, name: atm.name, ...judgeAtm(atm),
+    id: `atm-${atm.name}`, name: atm.name, ...conditionOf(atm),
     details: [
       atm.interfaces.map((iface) => `${iface.interface} ${iface.addresses[0] ?? ""}`).join(", "),
       ...atm.tracked.map((check) => `${check.name}: ${check.state}`),
     ],
   }));
   const serverNodes = group(servers, SERVER_BOXES_MAX, "servers", "server", (server) => ({
-    ...server, id: `to-${server.name}`,
-    details: [`${endpoint(server)} · ${plural(server.connections, "connection")}`],
+    ...server, id: `to-${server.name}${server.removed ? " removed" : ""}`,
+    details: [`${endpoint(server)} · ${countConnections(server.connections)}`],
   }));
   show("#nodes", mapColumn("From", [clients]), mapColumn("Virtual addresses", vipNodes),
     mapColumn("ATMs", atmNodes), mapColumn("Servers", serverNodes));
@@ -233,7 +228,7 @@ function forwardersCard() {
     hasBgp && ["Routes", (atm) => some(`routes ${atm.name}`, atm.bgp?.routes ?? [], "route")],
   ].filter(Boolean);
   const row = (atm) => [
-    el("span.row", el("strong", atm.name), badge(judgeAtm(atm))),
+    el("span.row", el("strong", atm.name), badge(conditionOf(atm))),
     ...columns.map(([, describe]) => describe(atm)),
   ];
   return columns.length > 0 && (hasBgp || !hasOnlyFloating()) && card("atms", "ATMs", null,
@@ -262,7 +257,7 @@ function group(entries, most, view, noun, describe) {
       rate: sum(same.map(({ rate }) => rate)), atms: same.flatMap(({ atms }) => atms ?? []),
       details: [isProblem(first)
         ? listSome(same.map(({ name }) => name))
-        : plural(sum(same.map(({ connections }) => connections)), "connection")],
+        : countConnections(sum(same.map(({ connections }) => connections)))],
     };
   });
 }
@@ -271,7 +266,7 @@ function mapColumn(title, nodes) {
   const draw = (node) => el(`li.node.${node.tone}`, { id: node.id },
     el("div.bar", el("strong", node.title ?? node.name), node.word && badge(node)),
     node.details.map((detail) => note(detail)),
-    el("p.reason", { title: node.reason ?? "" }, node.reason));
+    el("p.reason", { title: node.reason ?? "" }, prose(node.reason)));
   return el("section", el("h3", title), el("ul", nodes.map(draw)));
 }
 
@@ -286,7 +281,7 @@ function mapLine(from, to, total) {
   const d = b.left > a.right
     ? `M${a.right} ${a.y} C${bend} ${a.y} ${a.right + 8} ${b.y} ${bend + 20} ${b.y} H${b.left}`
     : `M${a.left} ${a.y + 12} H12 q-8 0 -8 8 V${b.y - 8} q0 8 8 8 H${b.left}`;
-  const isBroken = to.tone === "bad" || (!leaseHolder() && state.status.shares.length <= 1);
+  const isBroken = to.tone === "bad";
   const flowTone = hasRates() && to.rate > 0 ? "accent" : "plain";
   return el(`g.${isBroken ? "bad" : flowTone}`, { "data-to": to.name },
     el("path", { d, "stroke-width": 1.25 + 2 * Math.min(1, to.rate / (total || 1)) }),
@@ -386,6 +381,11 @@ const PHASES = [
 function failoverCard() {
   const timeline = state.status.last_failover;
   if (!timeline?.elected_at_ns) return card("failover", "Last failover", null, note("Not known."));
+  const timeOf = (ns) => formatTime((timeline.now_unix_ns - (timeline.now_ns - ns)) / 1e6);
+  if (timeline.kind === "start") {
+    return card("failover", "Last failover", null,
+      note(`None since ${state.status.active} began to serve at ${timeOf(timeline.claimed_at_ns)}.`));
+  }
   const start = Math.min(timeline.last_contact_at_ns || Infinity, timeline.elected_at_ns);
   const end = Math.max(...PHASES.map(([, field]) => timeline[field]));
   const between = (from, to) => formatDuration(Math.max(0, to - from) / 1e6);
@@ -397,9 +397,9 @@ function failoverCard() {
       strip(start, end, timeline[field] ? [{ from, to: reached, tone: "accent" }] : []),
       el("span.note", timeline[field] ? between(from, reached) : "–"));
   });
-  const began = formatTime((timeline.now_unix_ns - (timeline.now_ns - start)) / 1e6);
   const took = timeline.announced_at_ns ? `took ${between(start, end)}` : "under way";
-  return card("failover", "Last failover", note(`${began} · ${took}`),
+  const title = timeline.kind === "switchover" ? "Last switchover" : "Last failover";
+  return card("failover", title, note(`${timeOf(start)} · ${took}`),
     el("ol.phases", phases),
     // ATMs that have leases of their own go on forwarding during a failover.
     state.status.shares.length <= 1 && !hasOnlyFloating() && note(timeline.first_forward_at_ns

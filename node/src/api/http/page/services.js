@@ -1,13 +1,14 @@
 // The tree of VIPs, services and servers, and the list of servers. Both put problems first.
 
 import {
-  cluster, compareNames, condition, describePlace, isProblem, judgeOffer, perSecond, problemsFirst,
+  cluster, compareNames, conditionOf, countConnections, describePlace, ifKnown, isProblem,
+  perSecond, problemsFirst,
 } from "./cluster.js";
 import { askDrain, askEnable, askWeight, explainServer } from "./dialogs.js";
 import {
   $, HOUR_MS, actionButton, badge, card, el, endpoint, formatBytes, formatCount, formatDuration,
-  formatRate, formatTime, isOpen, limit, listSome, missingWords, note, plural, searchWords, show,
-  spanSince, strip, sum, table, toggle, viewLink,
+  formatRate, formatTime, isOpen, limit, listSome, missingWords, note, plural, prose, searchWords,
+  show, spanSince, strip, sum, table, toggle, viewLink,
 } from "./elements.js";
 import { call, clusterNow, feeds, state } from "./session.js";
 
@@ -90,17 +91,13 @@ function searchVip(vip, words) {
   const left = missingWords(words, vip.name, vip.host, vip.word, atms);
   const services = vip.services.flatMap((service) => {
     const rest = missingWords(left, service.name, service.protocol, service.ports, service.word);
-    const matches = ({ server }) => {
-      const { address, word } = serverNamed.get(server) ?? {};
-      return missingWords(rest, server, address, word).length === 0;
-    };
+    const matches = ({ server, health }) =>
+      missingWords(rest, server, serverNamed.get(server)?.address, health.state).length === 0;
     const shown = rest.length === 0 ? membersOf(service) : membersOf(service).filter(matches);
     return rest.length === 0 || shown.length > 0 ? { ...service, shown } : [];
   });
   if (left.length > 0 && services.length === 0) return [];
-  const down = sum(vip.services.map((it) => it.servers_configured - it.servers_up));
-  const judged = isProblem(vip) || down <= 0 ? {} : condition(`${formatCount(down)} down`, "warn");
-  return { ...vip, ...judged, services };
+  return { ...vip, services };
 }
 
 function treeRow(kind, name, entry, weight, connections) {
@@ -134,7 +131,7 @@ function vipRows(vip, open) {
   const judged = isRepeated ? { ...vip, reason: "" } : vip;
   const [shown, more] = limit(name, open ? problemsFirst(services) : [], SERVICES_FIRST, "service");
   return el("tbody", { id: `tree-${host}-${name}`, "data-vip": name },
-    treeRow("vip", title, judged, "", formatCount(connections)),
+    treeRow("vip", title, judged, "", ifKnown(connections)),
     shown.map(serviceRows),
     more && el("tr.service", el("td", { colspan: TREE_HEADS.length }, more)));
 }
@@ -142,7 +139,7 @@ function vipRows(vip, open) {
 function serviceRows(service) {
   const { id, name, protocol, ports, scheduler, connections } = service;
   const title = [el("strong", name), " ", el("span.note", `${protocol} ${ports} · ${scheduler}`)];
-  const judged = service.shown.map((member) => judgeMember(service, member));
+  const judged = service.shown.map((member) => describeMember(service, member));
   const members = problemsFirst(judged.sort((a, b) => compareNames(a.server, b.server)));
   const [shown, more] = limit(id, members, MEMBERS_FIRST, "server");
   const memberRow = (member) => treeRow("member",
@@ -157,27 +154,18 @@ function serviceRows(service) {
   ];
 }
 
-/** Adds the condition of a server at one virtual service. */
-function judgeMember(service, member) {
-  const server = cluster().serverNamed.get(member.server);
-  const offeredAs = service.offered_as || service.name;
-  const offer = server?.services.find(({ name }) => name === offeredAs);
-  let judged = condition("removed", "plain");
-  if (offer && !member.removed) {
-    // The check may fail at another VIP only, and the weight differs between pools.
-    const healthy = member.up || (offer.fallback && offer.healthy);
-    const down = healthy ? null : offer.down;
-    judged = judgeOffer(server, { ...offer, healthy, down, weight: member.weight });
-  }
+function describeMember(service, member) {
+  const { serverNamed, ratesOf } = cluster();
+  const server = serverNamed.get(member.server);
   return {
-    ...member, ...judged, ...cluster().ratesOf(service.name, service.vip, member.server),
+    ...member, ...conditionOf(member), ...ratesOf(service.name, service.vip, member.server),
     endpoint: server && endpoint(server), isDirect: server?.method !== "nat",
   };
 }
 
 function connectionsLink(count, fields) {
   const live = { ...fields, states: "live" };
-  return count > 0 ? viewLink("connections", live, formatCount(count)) : "0";
+  return ifKnown(count, () => (count > 0 ? viewLink("connections", live, formatCount(count)) : "0"));
 }
 
 // ---- Servers
@@ -185,8 +173,12 @@ function connectionsLink(count, fields) {
 export function renderServers() {
   const { servers } = cluster();
   const words = searchWords("#servers-search");
-  const matches = ({ name, address, method, word, services }) =>
-    missingWords(words, name, address, method, word, ...services.map((it) => it.name)).length === 0;
+  // A state that is searched together with a service must be that service's.
+  const matches = ({ name, address, method, word, services }) => {
+    const left = missingWords(words, name, address, method);
+    const has = (...texts) => missingWords(left, ...texts).length === 0;
+    return has(word) || services.some((offer) => has(offer.name, offer.health.state));
+  };
   const found = exactFirst(problemsFirst(servers.filter(matches)), words);
   const [shown, more] = limit("servers", found, SERVERS_FIRST, "server");
   const counts = new Map();
@@ -201,32 +193,37 @@ export function renderServers() {
 }
 
 function serverCard(server, open) {
-  const isOut = server.services.some((offer) => offer.mode !== "enabled");
-  const load = !open && plural(server.connections, "connection");
+  const modes = [server.admin_state?.mode, ...server.services.map((offer) => offer.mode)];
+  const isOut = modes.some((mode) => mode && mode !== "enabled");
+  const isRemoved = server.word === "removed";
+  const load = !open && countConnections(server.connections);
   const about = [endpoint(server), server.method, load];
   const title = el("span.row", toggle(` ${server.name}`, open, server.name), badge(server),
     el("span.note", about.filter(Boolean).join(" · ")));
   const actions = el("div.row", { role: "group", "aria-label": server.name },
     actionButton("viewer", "Explain", () => explainServer(server)),
-    actionButton("operator", "Weight", () => askWeight(server)),
-    actionButton("operator", "Drain", () => askDrain(server)),
-    actionButton("operator", "Enable", () => askEnable(server), { enabled: isOut }));
+    !isRemoved && [
+      actionButton("operator", "Weight", () => askWeight(server)),
+      actionButton("operator", "Drain", () => askDrain(server)),
+    ],
+    !server.removed
+      && actionButton("operator", "Enable", () => askEnable(server), { enabled: isOut }));
   const { stale, error } = server.report ?? {};
-  const node = card(`server-${server.name}`, title, actions,
-    el("p.warn", stale ? "Its server agent has stopped reporting." : error),
-    open ? offerTable(server) : note(server.reason));
+  const node = card(`server-${server.name}${server.removed ? " removed" : ""}`, title, actions,
+    el("p.warn", stale ? "Its server agent has stopped reporting." : prose(error)),
+    open && server.services.length > 0 ? offerTable(server) : note(server.reason));
   node.classList.toggle("closed", !open);
   return node;
 }
 
 function offerTable(server) {
-  const knownSince = state.events.find((event) => event.at_unix_ms)?.at_unix_ms ?? clusterNow();
+  const knownSince = state.status.history.since_unix_ms || clusterNow();
   const span = spanSince(knownSince, 24 * HOUR_MS);
   const heads = [
     "Service", "State", "Weight", "Connections", "Traffic", "Errors", "Check",
     `Last ${formatDuration(span)}`,
   ];
-  const offers = server.services.map((offer) => ({ ...offer, ...judgeOffer(server, offer) }));
+  const offers = server.services.map((offer) => ({ ...offer, ...conditionOf(offer) }));
   const [shown, more] = limit(` ${server.name}`, problemsFirst(offers), SERVICES_FIRST, "service");
   const rows = shown.map((offer) => {
     const { name, weight, weight_configured, connections, traffic, checks } = offer;
@@ -234,7 +231,8 @@ function offerTable(server) {
     return [
       name,
       [badge(offer), note(offer.reason)],
-      [weight, weight !== weight_configured && note(`${weight_configured} configured`)],
+      !offer.removed
+        && [weight, weight !== weight_configured && note(`${weight_configured} configured`)],
       [connectionsLink(connections, { service: name, server: server.name }),
         note(`${perSecond(opened)} new, ${formatCount(traffic?.opened ?? 0)} in all`)],
       describeTraffic(server, offer),
@@ -242,7 +240,7 @@ function offerTable(server) {
         note(`${formatCount(traffic?.dropped ?? 0)} drops`)],
       checks ? [formatDuration(checks.last_us / 1000), note(`${formatCount(checks.failed)} failed`)]
         : note("none"),
-      healthHistory(server, offer, knownSince, span),
+      healthHistory(offer, knownSince, span),
     ];
   });
   return [table("offers", heads, rows), more];
@@ -256,34 +254,12 @@ function describeTraffic(server, { name, traffic }) {
   return [`${perSecond(bytesIn, formatBytes)} in, ${out}`, totals];
 }
 
-/** Returns the times in which a service of a server was down, as the events record them. */
-function findOutages(server, offer, knownSince) {
-  const outages = [];
-  const failing = new Set(); // The ping, and the check at each VIP, fail independently.
-  for (const { kind, server: name, service, text, at_unix_ms } of state.events) {
-    const direction = kind.match(/^(?:server|service)-(up|down)$/)?.[1];
-    if (!direction || name !== server.name || (service && service !== offer.name)) continue;
-    const check = service + (text.match(/^at \S+:/)?.[0] ?? "");
-    if (direction === "down") {
-      if (failing.size === 0) outages.push({ from: at_unix_ms, to: at_unix_ms, reason: text });
-      failing.add(check);
-    } else {
-      if (outages.length === 0) outages.push({ from: knownSince, reason: "down" });
-      outages.at(-1).to = at_unix_ms;
-      failing.delete(check);
-    }
-  }
-  const down = server.down ?? offer.down;
-  if (down) {
-    if (failing.size === 0) outages.push({ from: down.since_unix_ms, reason: down.reason });
-    outages.at(-1).to = clusterNow();
-  }
-  return outages;
-}
-
-function healthHistory(server, offer, knownSince, span) {
+function healthHistory(offer, knownSince, span) {
   const now = state.statusAt + state.clockOffset;
-  const outages = findOutages(server, offer, knownSince).filter(({ to }) => to > now - span);
+  const outages = offer.outages
+    .map(({ from_unix_ms: from, until_unix_ms, reason }) =>
+      ({ from, to: until_unix_ms || now, reason }))
+    .filter(({ to }) => to > now - span);
   const parts = outages.map(({ from, to, reason }) =>
     ({ from, to, tone: "bad", title: `${formatTime(from)}: ${reason}` }));
   return [

@@ -41,8 +41,9 @@ export function isStale() {
 
 class CallError extends Error {
   /** `status` is the HTTP status code, or 0 if there was no response. */
-  constructor(status, { message, violations }) {
+  constructor(status, { code, message, violations }) {
     super(message);
+    this.code = code;
     this.status = status;
     this.violations = violations ?? [];
   }
