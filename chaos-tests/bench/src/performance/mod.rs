@@ -9,6 +9,7 @@ mod flows;
 mod idle;
 mod ipvs;
 mod load;
+mod log;
 mod page;
 mod queries;
 mod scale;
@@ -83,6 +84,8 @@ enum Part {
     Host,
     /// The schedulers and `nat source=`, most of which have a majority note each connection
     Schedulers,
+    /// The connection log, and the commands that list connections
+    Log,
     /// Short connections behind the host's firewall
     Firewall,
     /// UDP queries, as those of DNS
@@ -126,6 +129,7 @@ impl Part {
             Self::Bulk => measure_bulk(samples),
             Self::Host => connections::measure_host(samples),
             Self::Schedulers => schedulers::measure(samples),
+            Self::Log => log::measure(samples),
             Self::Firewall => connections::measure_firewall(samples),
             Self::Queries => queries::measure(samples),
             Self::Services => services::measure(samples),

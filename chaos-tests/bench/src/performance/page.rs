@@ -14,6 +14,7 @@ use super::connections::{
 };
 use super::idle::{PAIR_CPU, PAIR_MEMORY};
 use super::ipvs::SYN_RATE;
+use super::log::COMMAND_TIME;
 use super::queries::QUERY_RATE;
 use super::schedulers::LONE_VISIT;
 use super::services::SERVICES_RATE;
@@ -25,13 +26,14 @@ use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
 const LINE_MAX: usize = 100;
 
 /// The figures that the page shows as tables. The data file has all figures.
-const SHOWN: [&str; 12] = [
+const SHOWN: [&str; 13] = [
     RATE,
     QUERY_RATE,
     ADDED_CPU,
     SERVICES_RATE,
     REUSED_RATE,
     LONE_VISIT,
+    COMMAND_TIME,
     PAIR_CPU,
     PAIR_MEMORY,
     MEMORY,
