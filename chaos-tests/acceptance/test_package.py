@@ -246,6 +246,9 @@ class OneHost(unittest.TestCase):
 
         expect_line(f"runuser -u nobody -g atm cat {log}")
         self.assertRaises(AssertionError, host.sh, f"runuser -u nobody cat {log}")
+        # The package does not recommend logrotate, which would bring a mail server with it.
+        host.sh("test ! -e /usr/sbin/sendmail\n"
+                "apt-get install --no-install-recommends logrotate systemd-sysv")
         host.sh(f"logrotate --force /etc/logrotate.d/atm; test -s {log}.1")
         expect_line(f"cat {log}")
         host.append(SETTINGS, 'connection_log = "journal"\n')

@@ -27,7 +27,9 @@ fn main() -> ExitCode {
 }
 
 fn try_main(args: &Cli) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
+    // The worker answers the daemon's keepalive pings while this thread waits for a pager.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
         .enable_all()
         .build()
         .map_err(CliError::Runtime)?;

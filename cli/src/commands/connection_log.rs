@@ -51,7 +51,11 @@ async fn print_all(
             endpoint: endpoint.clone(),
             why: "it has stopped".to_owned(),
         })?;
-        super::shares::warn_of_silent(&response.silent_atms);
+        for atm in response.silent_atms.iter().map(|it| printable(it)) {
+            output::log(format_args!(
+                "warning: the lines of {atm} are missing until it answers again"
+            ));
+        }
         if response.dropped > 0 {
             let lines = output::count(response.dropped, "line");
             output::log(format_args!("warning: {lines} skipped: they came too fast"));

@@ -654,7 +654,7 @@ fn admin_states(status: &v1::GetStatusResponse) -> Table<6> {
         Column::Left("SINCE"),
         Column::Left("BY"),
     ]);
-    for server in &status.servers {
+    for server in status.servers.iter().filter(|it| !it.removed) {
         for (service, state) in
             server_and_services(server, &server.admin_state, |service| &service.admin_state)
         {

@@ -614,6 +614,24 @@ fn each_state_waits_for_its_problems_and_no_longer_than_asked() {
 }
 
 #[test]
+fn a_server_whose_method_has_changed_has_a_row_for_each() {
+    let mut status = example();
+    let mut former = status.servers[0].clone();
+    (former.method, former.removed) = ("nat".into(), true);
+    status.servers.push(former);
+    let members = &mut status.virtual_hosts[0].services[0].members;
+    members.push(v1::Member {
+        removed: true,
+        health: health(State::Removed, Severity::Limited),
+        ..members[0].clone()
+    });
+    let shown = atmctl_against(&double(status), &["status"]).done();
+    shown.assert_stdout_has("tunnel  draining");
+    shown.assert_stdout_has("nat     removed");
+    assert_eq!(shown.stdout.matches("\nserv1 ").count(), 1);
+}
+
+#[test]
 fn an_atm_that_is_cut_off_shows_no_count() {
     let mut status = example();
     (status.active, status.assessment.as_mut().unwrap().cut_off) = (None, true);

@@ -154,9 +154,11 @@ pub(super) const LATE: &str = "no answer in time";
 
 /// Describes why a call has failed.
 pub(super) fn reason(status: &Status) -> String {
-    match matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
-        true => LATE.to_owned(),
-        false => status.message().to_owned(),
+    match status.code() {
+        Code::Cancelled | Code::DeadlineExceeded => LATE.to_owned(),
+        // `tonic` gives this code to a connection that breaks during a call.
+        Code::Unknown => "the connection to it is broken".to_owned(),
+        _ => status.message().to_owned(),
     }
 }
 

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
-use crate::host::log_sink::LogSink;
+use crate::host::log_sink;
 use crate::settings::LogDestination;
 use crate::timing::next_poll;
 
@@ -111,7 +111,7 @@ impl ConnectionLog {
         let (log, own, sink) = (Arc::clone(&self), Arc::clone(node), destination.clone());
         let thread = std::thread::Builder::new().name("connection-log".into());
         let started = thread.spawn(move || {
-            log.write(&own, unwritten, LogSink::new(sink));
+            log.write(&own, unwritten, &sink);
             drop(ended);
         });
         node.local
@@ -144,6 +144,10 @@ impl ConnectionLog {
             };
             first += count + taken.dropped;
             let unsent = batches.try_send(batch).map_or(count, |()| 0);
+            if unsent > 0 {
+                let why = Some("its destination is blocked, or too slow");
+                node.local.monitor.set(Kind::ConnectionLogFails, why);
+            }
             self.dropped
                 .fetch_add(taken.dropped + unsent, Ordering::Relaxed);
         }
@@ -151,7 +155,7 @@ impl ConnectionLog {
         let _late = timeout(FLUSH_MAX, has_ended).await;
     }
 
-    fn write(&self, node: &Node, mut batches: mpsc::Receiver<Batch>, mut sink: LogSink) {
+    fn write(&self, node: &Node, mut batches: mpsc::Receiver<Batch>, sink: &LogDestination) {
         let mut text = Vec::new();
         while let Some(batch) = batches.blocking_recv() {
             text.clear();
@@ -163,16 +167,17 @@ impl ConnectionLog {
                 }
                 let _no_follower = self.followers.send(Arc::new(Page { first, lines }));
             }
-            let written = sink.write(&text);
+            let written = log_sink::write(sink, &text);
             let counter = if written.is_ok() {
                 &self.written
             } else {
                 &self.dropped
             };
             counter.fetch_add(batch.lines.len() as u64, Ordering::Relaxed);
-            node.local
-                .monitor
-                .set(Kind::ConnectionLogFails, written.err());
+            // The condition ends by itself. On a full disk, each empty batch would end it too soon.
+            if let Err(why) = written {
+                node.local.monitor.set(Kind::ConnectionLogFails, Some(why));
+            }
         }
     }
 }

@@ -110,6 +110,42 @@ fn count_bytes(method: &str, scheduler: Scheduler, offload: &str) {
     });
 }
 
+fn stall_follower() {
+    let Some(site) = Site::start(" direct", Scheduler::Maglev, "auto") else {
+        return;
+    };
+    let (cluster, (active, _)) = (&site.cluster, site.cluster.active());
+    // The lines fill the pipe, whose reader sleeps through the daemon's keepalive pings.
+    let follow = "timeout 90 atmctl -o json connections --follow --limit 600 2>follow.log";
+    let follow = format!("{follow} | (sleep 15; wc -l)");
+    let count = thread::scope(|scope| {
+        let count = scope.spawn(|| cluster.run_script(&active, &follow));
+        expect(cluster, &active, "cat follow.log", "following");
+        (0..300).for_each(|_| drop(site.connect()));
+        thread::sleep(Duration::from_secs(8));
+        (0..300).for_each(|_| drop(site.connect()));
+        count.join().unwrap()
+    });
+    assert_eq!(count.trim(), "600");
+}
+
+fn block_destination() {
+    let Some(site) = Site::start(" direct", Scheduler::Maglev, "auto") else {
+        return;
+    };
+    let (cluster, (active, _)) = (&site.cluster, site.cluster.active());
+    let file = site.file().display().to_string();
+    cluster.run_script(
+        &active,
+        &format!("mkfifo -m 666 {file}.new; mv {file}.new {file}"),
+    );
+    wait("a warning", || {
+        drop(site.connect());
+        let status = cluster.run_script(&active, "atmctl status || true");
+        status.contains("its destination is blocked")
+    });
+}
+
 #[test]
 fn a_connection_that_the_kernel_opens_is_logged_with_its_bytes() {
     count_bytes(" direct", Scheduler::Maglev, "auto");
@@ -117,6 +153,8 @@ fn a_connection_that_the_kernel_opens_is_logged_with_its_bytes() {
 
 slow_tests! {
     bytes_by_the_engine: count_bytes(" tunnel", Scheduler::Wrr, "off");
+    a_follower_outlasts_a_stalled_pager: stall_follower();
+    a_blocked_destination_is_a_warning: block_destination();
     bytes_with_notes_of_the_kernel: count_bytes(FULL_NAT, Scheduler::Wlc, "auto");
 }
 
@@ -129,14 +167,14 @@ fn an_abuse_report_is_traced_while_the_connection_is_open_and_after_a_failover()
     let (active, backup) = cluster.active_and_backup();
     let [(other, _), (client, server)] = [(); 2].map(|()| site.connect());
     let (from, seen) = (client.local_addr().unwrap(), server.peer_addr().unwrap());
-    let now = cluster.run_script(&backup, "date -u +%FT%T.%3NZ");
+    let now = cluster.run_script(&backup, "date -u +%FT%TZ");
     // Runs one of the page's commands, with this report in place of its example.
     let follow_page = |word: &str| {
         let blocks = PAGE.split("```sh\n").skip(1);
         let mut blocks = blocks.filter_map(|it| it.split("```").next());
         let command = blocks.find(|it| it.contains(word)).unwrap();
         let command = command.replace("10.1.0.250:15503", &seen.to_string());
-        let command = command.replace("2027-01-09T14:03:07", now.trim());
+        let command = command.replace("2027-01-09T14:03:07Z", now.trim());
         let directory = site.directory.path().to_str().unwrap();
         cluster.run_script(&backup, &command.replace("/var/log/atmd", directory))
     };
@@ -186,6 +224,7 @@ fn the_log_and_the_metrics_name_a_server_that_resets_and_a_client_that_is_refuse
     metrics(&format!(
         "atm_service_resets_total{{by=\"server\",{labels} 1\n"
     ));
+    metrics(&format!("atm_service_connects_total{{{labels} 2\n"));
     metrics("process_resident_memory_bytes ");
 
     cluster.admin("server disable serv1 --force");
@@ -220,4 +259,9 @@ fn a_log_that_cannot_be_written_is_a_warning_and_disturbs_no_client() {
     cluster.wait_for_verdict(&active, 1, "cannot write its connection log");
     let dropped = r#"atm_connection_log_lines_total{result="dropped"} 1"#;
     expect(cluster, &active, "curl -s 127.0.0.1:9410/metrics", dropped);
+    // As on a full disk, the next polls succeed while they have nothing to write.
+    fs::create_dir(&site.directory).unwrap();
+    fs::set_permissions(&site.directory, Permissions::from_mode(0o777)).unwrap();
+    wait("the file", || site.file().exists());
+    cluster.wait_for_verdict(&active, 1, "cannot write its connection log");
 }

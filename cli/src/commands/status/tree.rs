@@ -173,7 +173,8 @@ fn rates(paths: &[v1::TrafficPath]) -> Rates<'_> {
 
 fn vips(status: &v1::GetStatusResponse, rates: &Rates<'_>) -> Vec<Node> {
     let servers = status.servers.iter();
-    let servers: BTreeMap<&str, _> = servers.map(|it| (it.name.as_str(), it)).collect();
+    // A removed server may have the name of a configured one.
+    let servers = BTreeMap::from_iter(servers.map(|it| ((it.name.as_str(), it.removed), it)));
     let states = status.address_states();
     let mut vips = Vec::new();
     for host in &status.virtual_hosts {
@@ -203,7 +204,7 @@ fn vips(status: &v1::GetStatusResponse, rates: &Rates<'_>) -> Vec<Node> {
 
 fn service(
     service: &v1::VirtualServiceStatus,
-    servers: &BTreeMap<&str, &v1::ServerStatus>,
+    servers: &BTreeMap<(&str, bool), &v1::ServerStatus>,
     rates: &Rates<'_>,
 ) -> Node {
     let rates = rates.get(&(service.vip.clone(), service.name.as_str()));
@@ -213,7 +214,8 @@ fn service(
     };
     let members = service.members.iter().filter_map(|member| {
         let rate = rates.and_then(|rates| rates.get(member.server.as_str()));
-        let known = servers.get(member.server.as_str())?;
+        let find = |removed| servers.get(&(member.server.as_str(), removed));
+        let known = find(member.removed).or_else(|| find(!member.removed))?;
         Some(server(member, known, offered_as, rate.copied()))
     });
     let children: Vec<Node> = members.collect();

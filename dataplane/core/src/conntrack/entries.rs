@@ -168,10 +168,12 @@ impl Entries {
         let id = self.find(flow)?;
         let entry = &self[id];
         let used = self.last_use(id, last_use).unwrap_or(entry.seen);
+        let idle = now.saturating_since(entry.seen.max(used));
         Some(Progress {
             state: entry.standing().apparent().as_str(entry.protocol),
-            idle: now.saturating_since(entry.seen.max(used)),
-            age: self.age(id, now),
+            idle,
+            // The last packet may be older than this ATM's entry.
+            age: self.age(id, now).max(idle),
         })
     }
 

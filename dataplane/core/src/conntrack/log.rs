@@ -168,6 +168,20 @@ impl Entries {
         }
     }
 
+    /// Returns the earliest time at which an entry's connection is known to have existed.
+    pub(super) fn known_since(&self, id: u32) -> Instant {
+        let story = self.log.stories.get(id as usize).copied().flatten();
+        story.map_or(self[id].seen, |it| it.start.min(self[id].seen))
+    }
+
+    /// Marks a story as taken over. Its state alone cannot tell an inherited exchange or handshake
+    /// from a new one.
+    pub(super) fn inherit_story(&mut self, id: u32, since: Instant) {
+        if let Some(Some(story)) = self.log.stories.get_mut(id as usize) {
+            (story.start, story.is_inherited) = (since, true);
+        }
+    }
+
     /// Follows a TCP segment of the handshake or the close, before it changes the entry's state.
     /// Returns how the segment ends the connection, if it does.
     pub(crate) fn observe_segment(

@@ -459,7 +459,9 @@ impl Connections {
             // The number of its FIN is unknown. A secret one leaves a forger nothing to aim at.
             entry.sequence = self.entries.seed.sign(&entry.flow);
         }
+        let since = self.known_since(id);
         self.set_state(id, state, seen);
+        self.entries.inherit_story(id, since);
         if !starts_again && self.timers.active {
             self.writer.unsorted.push((seen, id));
         }

@@ -113,7 +113,11 @@ impl Scrape {
             let labels: Labels<'_> = &[("service", &it.name), ("vip", &it.vip)];
             add("atm_service_state", labels, &it.health);
         }
-        for it in &status.servers {
+        // A configured server stands for a removed one of the same name.
+        let mut servers = Vec::from_iter(&status.servers);
+        servers.sort_by_key(|it| (&it.name, it.removed));
+        servers.dedup_by_key(|it| it.name.clone());
+        for it in servers {
             add("atm_server_state", &[("server", &it.name)], &it.health);
         }
     }

@@ -176,6 +176,22 @@ fn a_successor_logs_just_what_its_predecessor_has_not() {
 }
 
 #[test]
+fn a_successor_logs_a_lookup_with_its_own_time() {
+    let mut pair = Pair::with(log_all);
+    let (asked, _verdict) = (pair.active.now, pair.datagram(1));
+    pair.sleep(20 * SECOND);
+    pair.crash();
+    pair.sleep(Duration::from_mins(10));
+    let [line] = pair.active.lines()[..] else {
+        panic!()
+    };
+    assert!(
+        line.is_inherited && line.end < asked + 4 * SECOND,
+        "{line:?}"
+    );
+}
+
+#[test]
 fn only_a_sample_of_a_logged_service_is_logged() {
     for (mut rig, expected) in [(nat::rig(), 0..1), (logging(10), 20..65)] {
         for port in 1..=400 {

@@ -10,7 +10,7 @@ const PAGE_LENGTH = 100;
 const STATE_TONES = { established: "good", pending: "warn", "half-open": "warn", reset: "bad" };
 
 /** The states that count as a server's connections. The filter calls them "live". */
-const LIVE_STATES = ["pending", "half-open", "exchange", "established", "inherited", "silent"];
+const LIVE_STATES = ["pending", "half-open", "established", "inherited", "silent"];
 
 /** The tokens that led to the current page, and that page or its error. */
 let list = { tokens: [], page: null, error: null };
