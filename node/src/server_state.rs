@@ -15,11 +15,11 @@ pub(crate) const SECOND_PRIMARY: &str = "second-primary";
 /// checks may be arbitrarily old, so they are not `known`.
 pub(crate) fn add_server_states(servers: &mut [ServerStatus], known: bool) {
     for it in servers {
-        let judge = |own| known.then(|| offer(it, own, None)).unwrap_or_default();
-        let offers = Vec::from_iter(it.services.iter().map(judge));
-        it.health = Some(known.then(|| server(it, &offers)).unwrap_or_default());
+        let if_known = |health| Some(if known { health } else { Health::default() });
+        let offers = Vec::from_iter(it.services.iter().map(|own| offer(it, own, None)));
+        it.health = if_known(server(it, &offers));
         for (own, health) in it.services.iter_mut().zip(offers) {
-            own.health = Some(health);
+            own.health = if_known(health);
         }
     }
 }
@@ -109,9 +109,9 @@ fn server(server: &ServerStatus, offers: &[Health]) -> Health {
         return worst.clone();
     }
     let same = kept.iter().filter(|(_, it)| it.severity == worst.severity);
-    let state = match worst.state() {
-        State::Down if same.clone().count() < kept.len() => State::Partly,
-        state => state,
+    let state = match worst.state() == State::Down && same.clone().count() < kept.len() {
+        true => State::Partly,
+        false => worst.state(),
     };
     let explained = same.filter(|(_, it)| !it.reason.is_empty());
     let reasons = Vec::from_iter(explained.map(|(own, it)| format!("{}: {}", own.name, it.reason)));

@@ -115,7 +115,7 @@ async fn render(global: &Global, arguments: &StatusArgs) -> Result<String, CliEr
     })
 }
 
-/// Renders the latest moves and outages of floating addresses after an empty line, if there are any.
+/// Renders the latest moves and outages of floating addresses, if any, after an empty line.
 fn moves(status: &v1::GetStatusResponse, color: bool) -> String {
     const SHOWN_MAX: usize = 5;
     let has_floating = (status.virtual_hosts.iter()).any(|it| !it.floating.is_empty());

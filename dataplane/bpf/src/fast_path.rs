@@ -22,7 +22,7 @@ use crate::{flatten_error, take_map};
 /// The slots in one value of `atm_slots`. With the kernel's header, it fills a page of memory.
 pub(crate) const PAGE_SLOTS: usize = 2000;
 const PAGES: u16 = 33;
-/// The sizes of the rings in bytes. They hold 18,724 reports and 6,553 notes.
+/// The sizes of the rings in bytes. They hold 16,383 reports and 6,553 notes.
 const RING_LEN: u32 = 1 << 20;
 const NOTES_LEN: u32 = 1 << 19;
 

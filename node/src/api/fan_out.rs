@@ -154,11 +154,13 @@ pub(super) const LATE: &str = "no answer in time";
 
 /// Describes why a call has failed.
 pub(super) fn reason(status: &Status) -> String {
-    match status.code() {
-        Code::Cancelled | Code::DeadlineExceeded => LATE.to_owned(),
+    if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
+        LATE.to_owned()
+    } else if status.code() == Code::Unknown {
         // `tonic` gives this code to a connection that breaks during a call.
-        Code::Unknown => "the connection to it is broken".to_owned(),
-        _ => status.message().to_owned(),
+        "the connection to it is broken".to_owned()
+    } else {
+        status.message().to_owned()
     }
 }
 

@@ -273,7 +273,7 @@ fn server(
     }
 }
 
-/// Returns the worst severity of a row and its children. Spare and unknown rows fold like good ones.
+/// Returns the worst severity of a row and its children. Spare and unknown rows count as good.
 fn worst(own: Option<&v1::Health>, children: &[Node]) -> Severity {
     let all = children.iter().map(|it| it.worst);
     let all = all.chain(own.map(v1::Health::severity));

@@ -52,7 +52,7 @@ impl Pipeline {
         }
     }
 
-    /// Call this before the packet is replayed, which would time it by the later clock of the engine.
+    /// Call this before the replay, which would time the packet by when the engine has read it.
     pub(crate) fn time_handshake(&mut self, report: &Reported) {
         let &Reported {
             flow, server, at, ..

@@ -1,5 +1,8 @@
 //! The connection log has one line for each connection, however it ends.
 
+use model::connections::phase::{Phase, Update};
+use model::notes::Note;
+
 use super::blind::numbered;
 use super::nat::{self, FULL, SERVER_MAC, SOURCE, from_server};
 use super::phases::Pair;
@@ -178,16 +181,25 @@ fn a_successor_logs_just_what_its_predecessor_has_not() {
 #[test]
 fn a_successor_logs_a_lookup_with_its_own_time() {
     let mut pair = Pair::with(log_all);
-    let (asked, _verdict) = (pair.active.now, pair.datagram(1));
-    pair.sleep(20 * SECOND);
-    pair.crash();
-    pair.sleep(Duration::from_mins(10));
+    pair.sleep(60 * SECOND);
+    let (phase, idle_seconds) = (Phase::Starting, 20);
+    let note = Note {
+        update: Some(Update {
+            phase,
+            idle_seconds,
+        }),
+        ..Note::of_connection(key(1, 53), ServerId(0).into())
+    };
+    let asked = pair.active.now.saturating_sub(20 * SECOND);
+    let connections = &mut pair.active.forwarder.pipeline.flows.connections;
+    let id = connections.inherit_note(&note, Protocol::Udp, pair.active.now);
+    connections.log_end(id.unwrap(), Ending::TimedOut);
     let [line] = pair.active.lines()[..] else {
         panic!()
     };
-    assert!(
-        line.is_inherited && line.end < asked + 4 * SECOND,
-        "{line:?}"
+    assert_eq!(
+        (line.start, line.end, line.is_inherited),
+        (asked, asked, true)
     );
 }
 

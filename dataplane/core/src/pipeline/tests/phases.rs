@@ -107,7 +107,7 @@ impl Pair {
         let _verdict = self.send(port, QUORUM, &[SYN, ACK, FIN | ACK]);
     }
 
-    pub(super) fn datagram(&mut self, port: u16) -> Verdict {
+    fn datagram(&mut self, port: u16) -> Verdict {
         self.active
             .packet(&Packet::udp((CLIENT, port), (VIP, UDP), b"?"))
     }

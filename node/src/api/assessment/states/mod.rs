@@ -209,9 +209,9 @@ fn service(service: &VirtualServiceStatus, problem: Option<&Problem>) -> Health 
     } else {
         (State::Up, Severity::Good)
     };
-    let reason = match state {
-        State::Degraded => format!("{up} of {configured} servers of {} are up", service.name),
-        _ => String::new(),
+    let reason = match state == State::Degraded {
+        true => format!("{up} of {configured} servers of {} are up", service.name),
+        false => String::new(),
     };
     problem.map_or_else(
         || health(state, severity, &reason),

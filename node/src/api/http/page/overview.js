@@ -124,7 +124,7 @@ export function headline() {
 
 function describeActive() {
   const { active, alone, answered_by, config_version, heard_active, tie_breaker } = state.status;
-  if (heard_active) return `${heard_active} is active, but ${answered_by} only hears its ARP frames.`;
+  if (heard_active) return `${heard_active} is active; ${answered_by} only hears its ARP frames.`;
   if (!active) return `No ATM is known to be active, as seen by ${answered_by}.`;
   return [
     `${active} ${alone ? "serves alone" : "is active"}`, `Configuration version ${config_version}`,
@@ -383,8 +383,8 @@ function failoverCard() {
   if (!timeline?.elected_at_ns) return card("failover", "Last failover", null, note("Not known."));
   const timeOf = (ns) => formatTime((timeline.now_unix_ns - (timeline.now_ns - ns)) / 1e6);
   if (timeline.kind === "start") {
-    return card("failover", "Last failover", null,
-      note(`None since ${state.status.active} began to serve at ${timeOf(timeline.claimed_at_ns)}.`));
+    const since = `${state.status.active} began to serve at ${timeOf(timeline.claimed_at_ns)}`;
+    return card("failover", "Last failover", null, note(`None since ${since}.`));
   }
   const start = Math.min(timeline.last_contact_at_ns || Infinity, timeline.elected_at_ns);
   const end = Math.max(...PHASES.map(([, field]) => timeline[field]));

@@ -165,7 +165,7 @@ function describeMember(service, member) {
 
 function connectionsLink(count, fields) {
   const live = { ...fields, states: "live" };
-  return ifKnown(count, () => (count > 0 ? viewLink("connections", live, formatCount(count)) : "0"));
+  return count > 0 ? viewLink("connections", live, ifKnown(count)) : ifKnown(0);
 }
 
 // ---- Servers

@@ -14,7 +14,7 @@ const DSR: &[u16] = &[0, 1];
 const BY_NAT: &[u16] = &[2];
 /// The first of the client ports that are used to make the service busy.
 const BURST: u16 = 60_000;
-const REPORTS_MAX: usize = 18_724;
+const REPORTS_MAX: usize = 16_383;
 
 /// Returns an ATM whose services are busy, or `None` if BPF is unavailable.
 fn busy(table: ForwardingTable) -> Option<Rig> {
