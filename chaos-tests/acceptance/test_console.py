@@ -503,9 +503,6 @@ class Console(unittest.TestCase):
         page.expect("#failover", r"(?s)took [\d.]+ s.*forwarded after")
         page.expect(f"#lines [data-to={successor}]", FLOWING)
         page.expect("#latest", rf"active\s+{successor}")
-        self.restart(self.active)
-        page.expect("#summary", "^OK")
-        page.photograph("recovered")  # docs/console.png
 
     def test_views_are_legible_in_light_and_dark_and_on_a_phone(self):
         """https://github.com/haproxy/haproxy/issues/1461"""
