@@ -113,7 +113,9 @@ class Pair(States):
         page.expect("#moves", r"(?s)switchover.*failover")
         self.assertEqual([it["kind"] for it in self.moves()[before:]], ["failover", "switchover"])
         self.assertEqual(len(page.texts("#moves li")), before + 2)
-        self.assertRegex(self.printed("status"), r"PAST MOVES(?s:.*)failover.*\n.*switchover")
+        # The failover and its outage are recorded at the same moment, in either order.
+        rows = re.findall(r"(?m)^\S+Z +(\S+)", self.printed("status").split("PAST MOVES")[1])
+        self.assertEqual([it for it in rows if it != "outage"][before:], ["failover", "switchover"])
         self.check_layout("pair", ("Overview", "Events", "Configuration"))
         page.click("nav", "Events")
         page.find("#filter").send_keys("failover")
