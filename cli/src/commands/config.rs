@@ -30,9 +30,6 @@ pub(super) use servers::{add_server, remove_atm, remove_servers};
 const MEMBERSHIP_WAIT_MAX: Duration = Duration::from_secs(60);
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The text that appears in the cluster status when a membership change needs operator action.
-const NEEDS_OPERATOR: &str = "start its atmd";
-
 /// The JSON output of `config apply`.
 #[derive(Debug, Serialize)]
 struct ApplyResult {
@@ -569,6 +566,7 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
         // Ignore errors, because the status request fails during a leader election.
         let status = super::status::fetch(global).await.ok();
         let status = status.filter(|status| status.config_version >= version);
+        let is_blocked = status.as_ref().is_some_and(|it| it.membership_blocked);
         let change = status.map(|status| status.membership_change);
         if change.is_some() {
             last_response = Instant::now();
@@ -584,7 +582,7 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
             None => "waiting for a leader election".to_owned(),
         };
         // A new leader may not have heard from a running ATM yet, so one such report is too few.
-        let is_stuck = shown == what && what.contains(NEEDS_OPERATOR);
+        let is_stuck = shown == what && is_blocked;
         if shown != what {
             output::log(format_args!("members: {}", printable(&what)));
             shown = what;

@@ -97,6 +97,8 @@ pub enum MembershipStep {
     Idle,
     /// No step is possible yet, for the given human-readable reason.
     Wait(String),
+    /// No step is possible until an operator starts an ATM, for the given reason.
+    Blocked(String),
     /// Add this waiting ATM as a learner.
     Admit(PeerAddr),
     /// Replace the voters with this set.
@@ -204,12 +206,12 @@ impl MembershipView {
             ));
         }
         if let Some(peer_addr) = vacant.first() {
-            return MembershipStep::Wait(format!(
+            return MembershipStep::Blocked(format!(
                 "{peer_addr} has not joined yet: run `atmctl join` there, or start its atmd"
             ));
         }
         if let Some(peer_addr) = expected.first() {
-            return MembershipStep::Wait(format!(
+            return MembershipStep::Blocked(format!(
                 "{peer_addr} has no vote while it is stopped: start its atmd"
             ));
         }
@@ -304,7 +306,7 @@ impl MembershipView {
         }
         let names = unreachable.iter().filter_map(|id| self.members.get(id));
         let names: Vec<&str> = names.map(|member| member.peer_addr.name.as_str()).collect();
-        MembershipStep::Wait(format!(
+        MembershipStep::Blocked(format!(
             "the change would leave no quorum: {} cannot be reached; start its atmd",
             names.join(", ")
         ))
@@ -337,7 +339,7 @@ pub fn describe_changes(before: &[PeerAddr], after: &[PeerAddr]) -> Vec<String> 
 
 #[cfg(test)]
 mod tests {
-    use MembershipStep::{Admit, Finish, Idle, Remove, SetVoters, Wait};
+    use MembershipStep::{Admit, Blocked, Finish, Idle, Remove, SetVoters, Wait};
 
     use super::*;
 
@@ -425,7 +427,10 @@ mod tests {
             ("one after the other", step(&[1, 2, 3], "1v+ 2v-M")),
             ("from one to three", third_waits("1v+ 2l+")),
         ] {
-            assert!(matches!(found, Wait(_) | Admit(_)), "{what}: {found:?}");
+            assert!(
+                matches!(found, Wait(_) | Blocked(_) | Admit(_)),
+                "{what}: {found:?}"
+            );
         }
     }
 
@@ -440,7 +445,7 @@ mod tests {
         assert_eq!(step("1v+ 2v+ 3l-"), Remove(NodeId(3)));
         assert!(matches!(step("1v+ 2v+"), Admit(_)));
         assert_eq!(step("1v+ 2v+ 3v+"), Idle);
-        assert!(matches!(step("1v+ 2v- 3v-"), Wait(_)));
+        assert!(matches!(step("1v+ 2v- 3v-"), Blocked(_)));
     }
 
     #[test]
@@ -449,7 +454,7 @@ mod tests {
         assert_eq!(step("1v+ 2v+S"), votes(&[1]));
         for away in ["1v+ 2l+S", "1v+ 2l-S", "1v+ 2l-"] {
             let why = "atm2 at 10.1.0.2:7410 has no vote while it is stopped: start its atmd";
-            assert_eq!(step(away), Wait(why.to_owned()), "{away}");
+            assert_eq!(step(away), Blocked(why.to_owned()), "{away}");
         }
         assert_eq!(step("1v+ 2l+"), votes(&[1, 2]));
         // A leader that is shutting down still promotes the learner, because it needs a successor.
@@ -512,7 +517,7 @@ mod tests {
     #[test]
     fn a_voter_does_not_leave_while_a_stop_relies_on_it() {
         let step = view(&[1, 2], "1v+ 2v+S 3v+", &[]).next_step();
-        assert!(matches!(step, Wait(_)), "{step:?}");
+        assert!(matches!(step, Blocked(_)), "{step:?}");
     }
 
     /// Tries every mix of staying, stopping and silent voters beside the leader.
@@ -529,7 +534,10 @@ mod tests {
                     assert!(has_majority && members.contains('S'), "{members}");
                     view.voters = vec![next];
                 }
-                assert!(matches!(view.next_step(), Idle | Wait(_)), "{members}");
+                assert!(
+                    matches!(view.next_step(), Idle | Wait(_) | Blocked(_)),
+                    "{members}"
+                );
                 let staying = (2..=count).filter(|id| sign(*id) == "+").count() + 1;
                 assert_eq!(
                     staying > view.voters[0].len() / 2,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dataplane_core::IfaceId;
@@ -213,6 +214,13 @@ impl<'n> ClusterView<'n> {
         let own = self.node.local.monitor.conditions();
         own.text_of(Kind::MembersChanging)
             .unwrap_or_else(|| pending.to_owned())
+    }
+
+    pub(super) fn is_membership_blocked(&self) -> bool {
+        self.node
+            .local
+            .is_membership_blocked
+            .load(Ordering::Relaxed)
     }
 
     /// Returns the notices about the ATMs. `obstacle` explains why the leader was unavailable.

@@ -47,8 +47,7 @@ fn moves<'e>(events: impl Iterator<Item = &'e ClusterEvent>) -> Vec<v1::Event> {
         } else if it.kind == EventKind::AddressesMoved {
             moves.push(event(it));
         } else if it.kind == EventKind::Active {
-            // The stored form of this event is `NAME` or `NAME: REASON`.
-            let (to, why) = it.text.split_once(": ").unwrap_or((&it.text, ""));
+            let (to, why) = it.subject_and_detail();
             let (from, announced) = (active.replace(to), switchover.take());
             let Some(from) = from.filter(|from| *from != to) else {
                 continue;

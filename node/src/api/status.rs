@@ -133,6 +133,7 @@ impl Api {
             blocked: clients::blocked(state, self.node.unix_ms()),
             parts: super::parts::summaries(state),
             membership_change: view.membership_change(),
+            membership_blocked: view.is_membership_blocked(),
             tie_breaker: self.node.tie_breaker().map(|own| v1::TieBreakerStatus {
                 address: own.address.map(|it| it.to_string()).unwrap_or_default(),
                 promise: WEAKER_PROMISE.to_owned(),

@@ -82,7 +82,9 @@ fn is_recorded(events: &Events, level: Level) -> bool {
         .since(0)
         .filter(|it| it.kind == EventKind::Status)
         .last();
-    latest.map_or(level == Level::Ok, |it| it.text.starts_with(name(level)))
+    latest.map_or(level == Level::Ok, |it| {
+        it.subject_and_detail().0 == name(level)
+    })
 }
 
 fn name(level: Level) -> &'static str {

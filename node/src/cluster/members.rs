@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use failover::members::{MemberStatus, MembershipStep, MembershipView, PeerAddr};
@@ -54,13 +55,18 @@ pub(crate) async fn run(node: Arc<Node>) {
         let wanted = node.read_group(|state| peer_addrs(state, node.peer_port));
         update_peers(node, &wanted);
         update_permission(node, &wanted);
-        let notice = match read_view(node, wanted) {
+        let (is_blocked, notice) = match read_view(node, wanted) {
             Some((view, at)) => {
                 node.local.stops.release(&view);
-                step(node, &view, at).await
+                let next = view.next_step();
+                let is_blocked = matches!(next, MembershipStep::Blocked(_));
+                (is_blocked, step(node, &view, next, at).await)
             }
-            None => None,
+            None => (false, None),
         };
+        node.local
+            .is_membership_blocked
+            .store(is_blocked, Ordering::Relaxed);
         let is_calm = notice.is_none() && votes && node.local.waiting().is_empty();
         node.local.monitor.set(Kind::MembersChanging, notice);
         let pause = if is_calm { TICK } else { CHECK_INTERVAL };
@@ -204,7 +210,12 @@ fn read_view(node: &Node, wanted: Vec<PeerAddr>) -> Option<(MembershipView, Opti
 }
 
 /// Performs the next membership step. Returns a notice for operators, if there is one.
-async fn step(node: &Node, view: &MembershipView, at: Option<LogId>) -> Option<String> {
+async fn step(
+    node: &Node,
+    view: &MembershipView,
+    next: MembershipStep,
+    at: Option<LogId>,
+) -> Option<String> {
     let name = |id: &NodeId| {
         let member = view.members.get(id);
         member.map_or_else(
@@ -212,60 +223,59 @@ async fn step(node: &Node, view: &MembershipView, at: Option<LogId>) -> Option<S
             |member| member.peer_addr.name.clone(),
         )
     };
-    let (changes, what, event): (Changes, String, Option<(EventKind, String)>) =
-        match view.next_step() {
-            MembershipStep::Idle => return lost_directory(view),
-            MembershipStep::Wait(why) => return Some(why),
-            MembershipStep::Admit(peer_addr) => {
-                let incarnation = node.local.waiting().remove(&peer_addr.name)?;
-                let id = next_node_id(node, view);
-                let atm = Atm::new(&peer_addr, incarnation);
-                let changes = ChangeMembers::AddNodes(BTreeMap::from([(id.0, atm)]));
-                (changes, format!("{peer_addr} admitted as node {id}"), None)
+    let (changes, what, event): (Changes, String, Option<(EventKind, String)>) = match next {
+        MembershipStep::Idle => return lost_directory(view),
+        MembershipStep::Wait(why) | MembershipStep::Blocked(why) => return Some(why),
+        MembershipStep::Admit(peer_addr) => {
+            let incarnation = node.local.waiting().remove(&peer_addr.name)?;
+            let id = next_node_id(node, view);
+            let atm = Atm::new(&peer_addr, incarnation);
+            let changes = ChangeMembers::AddNodes(BTreeMap::from([(id.0, atm)]));
+            (changes, format!("{peer_addr} admitted as node {id}"), None)
+        }
+        MembershipStep::SetVoters(next) => {
+            let before = view.voters.iter().flatten().copied().collect();
+            let new = next.difference(&before).next().copied();
+            // A leader that has finished its own demotion promotes itself like any learner.
+            if let Some(new) = new.filter(|id| *id != node.id)
+                && !planted::is(Bug::PromotedTooEarly)
+                && !has_applied(node, new, &name(&new)).await
+            {
+                return Some(format!("{} is catching up with the log", name(&new)));
             }
-            MembershipStep::SetVoters(next) => {
-                let before = view.voters.iter().flatten().copied().collect();
-                let new = next.difference(&before).next().copied();
-                // A leader that has finished its own demotion promotes itself like any learner.
-                if let Some(new) = new.filter(|id| *id != node.id)
-                    && !planted::is(Bug::PromotedTooEarly)
-                    && !has_applied(node, new, &name(&new)).await
-                {
-                    return Some(format!("{} is catching up with the log", name(&new)));
-                }
-                let old = || before.difference(&next);
-                let mut what = Vec::new();
-                what.extend(new.map(|id| format!("{} votes", name(&id))));
-                what.extend(old().map(|id| {
-                    let does = match view.members.get(id) {
-                        Some(member) if member.is_stopping => "stops",
-                        Some(member) if view.is_wanted(member) => "does not respond",
-                        Some(_) | None => "leaves",
-                    };
-                    format!("{} {does}", name(id))
-                }));
-                let damaged = old().map(name).find(|name| view.damaged.contains(name));
-                let forgotten = damaged.map(|name| {
-                    let text = format!("{name}, because its data directory was damaged");
-                    (EventKind::AtmForgotten, text)
-                });
-                let event = new
-                    .map(|id| (EventKind::AtmJoined, name(&id)))
-                    .or(forgotten);
-                let ids = next.into_iter().map(|id| id.0).collect();
-                let changes = ChangeMembers::ReplaceAllVoters(ids);
-                (changes, what.join(", "), event)
-            }
-            MembershipStep::Finish => {
-                let changes = ChangeMembers::AddVoterIds(BTreeSet::new());
-                (changes, "finished an interrupted change".to_owned(), None)
-            }
-            MembershipStep::Remove(id) => {
-                let event = Some((EventKind::AtmLeft, name(&id)));
-                let changes = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
-                (changes, format!("{} has left", name(&id)), event)
-            }
-        };
+            let old = || before.difference(&next);
+            let mut what = Vec::new();
+            what.extend(new.map(|id| format!("{} votes", name(&id))));
+            what.extend(old().map(|id| {
+                let does = match view.members.get(id) {
+                    Some(member) if member.is_stopping => "stops",
+                    Some(member) if view.is_wanted(member) => "does not respond",
+                    Some(_) | None => "leaves",
+                };
+                format!("{} {does}", name(id))
+            }));
+            let damaged = old().map(name).find(|name| view.damaged.contains(name));
+            let forgotten = damaged.map(|name| {
+                let text = format!("{name}, because its data directory was damaged");
+                (EventKind::AtmForgotten, text)
+            });
+            let event = new
+                .map(|id| (EventKind::AtmJoined, name(&id)))
+                .or(forgotten);
+            let ids = next.into_iter().map(|id| id.0).collect();
+            let changes = ChangeMembers::ReplaceAllVoters(ids);
+            (changes, what.join(", "), event)
+        }
+        MembershipStep::Finish => {
+            let changes = ChangeMembers::AddVoterIds(BTreeSet::new());
+            (changes, "finished an interrupted change".to_owned(), None)
+        }
+        MembershipStep::Remove(id) => {
+            let event = Some((EventKind::AtmLeft, name(&id)));
+            let changes = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
+            (changes, format!("{} has left", name(&id)), event)
+        }
+    };
     let precondition = Precondition::LastMembershipLogId {
         last_membership_log_id: at,
     };

@@ -32,6 +32,13 @@ pub struct ClusterEvent {
 }
 
 impl ClusterEvent {
+    /// Decodes the text of the kinds that are stored as `SUBJECT` or `SUBJECT: DETAIL`. The subject
+    /// of `active` is an ATM, and that of `status` a level.
+    #[must_use]
+    pub fn subject_and_detail(&self) -> (&str, &str) {
+        self.text.split_once(": ").unwrap_or((&self.text, ""))
+    }
+
     /// Returns all fields of the event except its sequence number.
     fn content(&self) -> (u64, [&str; 4]) {
         let texts = [self.kind.as_str(), &self.server, &self.service, &self.text];

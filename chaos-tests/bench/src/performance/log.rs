@@ -89,6 +89,12 @@ fn measure_commands(samples: &mut Samples, logging: Setup<'_>) {
             assert!(done.status.success(), "{arguments}: {done:?}");
         }
         add("--follow, first line", first_line(&rig));
+        for (method, body) in [
+            ("AddServer", r#"{"name": "10.1.0.99", "like": "serv2"}"#),
+            ("RemoveServer", r#"{"server": "10.1.0.99"}"#),
+        ] {
+            add(&format!("{method}, by curl"), time_call(&rig, method, body));
+        }
     }
 }
 
@@ -105,6 +111,30 @@ fn first_line(rig: &Rig) -> Duration {
         assert!(line.contains("outcome"), "{line}");
         time
     })
+}
+
+/// Returns the time of a call of the JSON API, with its TLS handshake.
+fn time_call(rig: &Rig, method: &str, body: &str) -> Duration {
+    let token = atmctl(rig, "console --token").output().unwrap().stdout;
+    let token = String::from_utf8(token).unwrap();
+    let header = format!("Authorization: Bearer {}", token.trim());
+    let url = format!("https://127.0.0.1:910/api/v1/{method}");
+    let argv = [
+        "curl",
+        "-ksS",
+        "--fail-with-body",
+        "-H",
+        &header,
+        "--json",
+        body,
+        &url,
+    ];
+    let host = rig.lab().host(&rig.active()).unwrap();
+    let mut command = host.foreground(&argv.map(str::to_owned)).unwrap();
+    let begun = Instant::now();
+    let done = command.output().unwrap();
+    assert!(done.status.success(), "{method}: {done:?}");
+    begun.elapsed()
 }
 
 fn atmctl(rig: &Rig, arguments: &str) -> Command {

@@ -41,6 +41,10 @@ fn the_founder_of_a_pair_loses_no_quorum() {
     cluster.run_atmd("atm1", &[], &["--found"]).is(0, &[]);
     cluster.spawn_atmd("atm1");
     cluster.wait_for_notice(&["atm1"], "has not joined yet");
+    cluster.expect(
+        "atmctl --output json status | jq .membership_blocked",
+        "true",
+    );
     let log = cluster.wait_for_log("atm1", "lease acquired");
     assert!(!log.contains("lost quorum"), "{log}");
 }

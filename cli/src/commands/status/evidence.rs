@@ -105,6 +105,7 @@ mod tests {
             ..Default::default()
         });
         let closed = v1::ClosedPort {
+            refused: false,
             atm: "atm2".to_owned(),
             port: 2,
             failure: String::new(),

@@ -12,7 +12,6 @@ use proto::admin::v1::{
 };
 
 use super::{NO_PART, Problems, subject, voters};
-use crate::health::evidence::is_refusal;
 
 impl Problems {
     /// Checks that there is evidence for each service and floating address of `part`.
@@ -32,7 +31,10 @@ impl Problems {
                         self.add(kind(evidence), "", address, text);
                     }
                 }
-                for ClosedPort { atm, port, failure } in &floating.closed_ports {
+                for ClosedPort {
+                    atm, port, failure, ..
+                } in &floating.closed_ports
+                {
                     let is_ready = |it: &AtmStatus| {
                         it.reachable
                             && it.role() != Role::Witness
@@ -196,7 +198,7 @@ impl<'a> Context<'a> {
         let (has_agent, error) = (report.is_some(), report.map_or("", |it| &it.error));
         let remedy = match known.map_or("", |it| it.method.as_str()) {
             _ if !error.is_empty() => format!("its atmd reports: {error}"),
-            _ if is_refusal(failure) => {
+            _ if evidence.refused => {
                 format!("its program must listen on {protocol} port {port} for {vip}")
             }
             "nat" => format!(

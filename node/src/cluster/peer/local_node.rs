@@ -60,6 +60,8 @@ pub(crate) struct LocalNode {
     /// The evidence that the other ATMs need. See [`v1::HelloResponse::endpoints`].
     pub(crate) endpoints: Mutex<Vec<v1::EndpointObservation>>,
     pub(crate) stops: PlannedStops,
+    /// True while this ATM leads, and a change of the members waits for an ATM to be started.
+    pub(crate) is_membership_blocked: AtomicBool,
     /// Locked while an operator asks this ATM to enable itself without a quorum.
     pub(crate) enabling: tokio::sync::Mutex<()>,
     /// The member addresses that other ATMs have reported.
@@ -167,6 +169,7 @@ impl LocalNode {
             endpoints: Mutex::default(),
             enabling: tokio::sync::Mutex::default(),
             stops: PlannedStops::default(),
+            is_membership_blocked: AtomicBool::new(false),
             peer_hint: Arc::default(),
             waiting: Mutex::default(),
             unapplied_file: Mutex::default(),

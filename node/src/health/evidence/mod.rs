@@ -35,7 +35,7 @@ use tokio::sync::Notify;
 use crate::cluster::{Node, monitor};
 use plan::{Plan, PlannedService};
 pub(crate) use ports::sample_at_start;
-pub(crate) use probe::is_refusal;
+use probe::ProbeError;
 use schedule::Schedule;
 pub(crate) use task::run;
 
@@ -111,7 +111,7 @@ impl Observation {
 #[derive(Clone, Debug)]
 struct Failure {
     since: Instant,
-    why: String,
+    why: ProbeError,
 }
 
 /// The latest probe that has reached an ATM's dataplane.
@@ -368,7 +368,7 @@ impl Evidence {
                         floating.evidence.push(found);
                         let mut closed = view.closed_ports(endpoint, &planned.atms);
                         // Only that ATM can tell whether its listeners explain a refusal.
-                        closed.retain(|it| !(planned.needs_listeners && is_refusal(&it.failure)));
+                        closed.retain(|it| !(planned.needs_listeners && it.refused));
                         floating.closed_ports.extend(closed);
                     }
                 }
@@ -544,7 +544,7 @@ impl<'a> View<'a> {
         let all = Vec::from_iter(atms.iter().map(|(atm, own)| (atm, judge(own))));
         let is_more_open = |other: &v1::Evidence, closed: &v1::Evidence| {
             other.state() == evidence::State::Probe && other.age_ms < closed.age_ms
-                || is_refusal(&other.failure) && !is_refusal(&closed.failure)
+                || other.refused && !closed.refused
         };
         let closed = all.iter().filter(|(_, it)| {
             !it.failure.is_empty() && all.iter().any(|(_, other)| is_more_open(other, it))
@@ -553,6 +553,7 @@ impl<'a> View<'a> {
             atm: (*atm).clone(),
             port: it.port,
             failure: it.failure.clone(),
+            refused: it.refused,
         });
         closed.collect()
     }

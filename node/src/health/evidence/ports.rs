@@ -15,7 +15,7 @@ use proto::admin::v1::evidence::State;
 use tokio::sync::watch;
 
 use super::plan::{self, Plan, PlannedAddress};
-use super::{Endpoint, Evidence, View, probe, verdict};
+use super::{Endpoint, Evidence, ProbeError, View, verdict};
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster_file::ClusterFile;
@@ -211,7 +211,7 @@ impl Sample<'_> {
         let (_, own) = planned.atms.iter().find(|it| it.0 == self.name)?;
         let closed = view.closed_ports(at, &planned.atms);
         let closed = closed.iter().find(|it| it.atm == self.name);
-        let is_refused = closed.is_some_and(|it| probe::is_refusal(&it.failure));
+        let is_refused = closed.is_some_and(|it| it.refused);
         // A program that listens at the floating address alone explains a refusal.
         let is_filtered = closed.is_some() && (self.listens_at_own || !is_refused);
         if self.is_owner {
@@ -219,7 +219,7 @@ impl Sample<'_> {
             let failure = verdict::lasting_failure(&seen, view.now)?;
             let defect = match self.listens {
                 // A NAT rule may pass the port to a container, whose connections are not visible.
-                false => probe::is_refusal(&failure.why).then_some(Defect::NoListener),
+                false => (failure.why == ProbeError::Refused).then_some(Defect::NoListener),
                 true => is_filtered.then_some(Defect::Filtered),
             };
             let status = if self.is_in_use {
@@ -332,17 +332,12 @@ mod tests {
                 at.on_atm(address(host))
             };
             let seen: &mut Observation = all.entry(endpoint).or_default();
-            let failure = |why: &str| {
-                Some(Failure {
-                    since,
-                    why: why.to_owned(),
-                })
-            };
+            let failure = |why| Some(Failure { since, why });
             match &word[1..2] {
                 "p" => seen.passed = Some(since),
                 "h" => seen.handshake = Some(since),
-                "t" => seen.failure = failure("no reply"),
-                _ => seen.failure = failure("connection refused"),
+                "t" => seen.failure = failure(ProbeError::NoReply),
+                _ => seen.failure = failure(ProbeError::Refused),
             }
         }
         let planned = PlannedAddress {

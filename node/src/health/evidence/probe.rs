@@ -23,11 +23,16 @@ const TIMEOUT: Duration = Duration::from_millis(900);
 /// The time to wait for a neighbour's reply. It is short enough for a single request.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(250);
 
-const NO_REPLY: &str = "no reply";
-
-/// Returns true if the cause of a failed probe shows that the port is closed, and not filtered.
-pub(crate) fn is_refusal(why: &str) -> bool {
-    why == io::ErrorKind::ConnectionRefused.to_string()
+/// The cause of a failed probe.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ProbeError {
+    /// The port is closed, and not filtered.
+    #[error("connection refused")]
+    Refused,
+    #[error("no reply")]
+    NoReply,
+    #[error("{0}")]
+    Other(String),
 }
 
 /// The way in which a probe leaves this host.
@@ -48,13 +53,13 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Probes `endpoint` once. The error is the cause of the failure, for operators.
+    /// Probes `endpoint` once.
     pub(super) async fn probe(
         &self,
         endpoint: Endpoint,
         method: &Method,
         egress: Egress,
-    ) -> Result<(), String> {
+    ) -> Result<(), ProbeError> {
         let Endpoint {
             address,
             kind,
@@ -64,7 +69,7 @@ impl Sender {
             Egress::Routed => None,
             Egress::Bound => {
                 let found = self.dataplane.interface_towards(address).await;
-                Some(found.ok_or("no route to the address")?)
+                Some(found.ok_or_else(|| ProbeError::Other("no route to the address".to_owned()))?)
             }
         };
         let may_refuse = match method {
@@ -77,7 +82,7 @@ impl Sender {
                     }
                     None => self.pinger.ping(address, TIMEOUT).await.is_ok(),
                 };
-                return replies.then_some(()).ok_or_else(|| NO_REPLY.to_owned());
+                return replies.then_some(()).ok_or(ProbeError::NoReply);
             }
             Method::Check(check, options) => {
                 let mut options = checks::Options::clone(options);
@@ -85,18 +90,18 @@ impl Sender {
                     (PROBE_PORT, interface.map(str::to_owned));
                 let target = check_target(address, port, Protocol::Udp);
                 let result = checks::check_within(*check, &target, &options, TIMEOUT).await;
-                return result.map_err(|failure| failure.to_string());
+                return result.map_err(|failure| ProbeError::Other(failure.to_string()));
             }
         };
         let from = if kind == Kind::Tcp { PROBE_PORT } else { 0 };
         let to = SocketAddr::new(address, port);
         match timeout(TIMEOUT, self.host.handshake(to, from, interface)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused && may_refuse => {
-                Ok(())
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                may_refuse.then_some(()).ok_or(ProbeError::Refused)
             }
-            Ok(Err(error)) => Err(error.kind().to_string()),
-            Err(_) => Err(NO_REPLY.to_owned()),
+            Ok(Err(error)) => Err(ProbeError::Other(error.kind().to_string())),
+            Err(_) => Err(ProbeError::NoReply),
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use model::Instant;
 use model::ids::Epoch;
 
-use super::probe::{Egress, is_refusal};
+use super::probe::{Egress, ProbeError};
 use super::{Endpoint, Failure, Kind, Observation};
 
 /// The interval between the probes of an endpoint that works, and of one that does not.
@@ -190,7 +190,7 @@ impl Schedule {
     }
 
     /// Records the result of a probe. Returns true if the active ATM should learn of it at once.
-    pub(super) fn record(&mut self, attempt: Attempt, result: Result<(), String>) -> bool {
+    pub(super) fn record(&mut self, attempt: Attempt, result: Result<(), ProbeError>) -> bool {
         let entry = self.entries.get_mut(&attempt.endpoint);
         let Some(entry) = entry.filter(|it| it.owner == attempt.owner && it.is_in_flight) else {
             return false;
@@ -220,14 +220,14 @@ impl Schedule {
             };
             self.queue.insert((attempt.sent + pause, attempt.endpoint));
         }
-        let has_reply = is_refusal(&why);
+        let has_reply = why == ProbeError::Refused;
         let failure = match before {
             // The alternative egress usually fails for the same cause, in other words.
             Some((before, _))
                 if attempt.egress == Egress::Bound
                     && entry.owner != ProbedOwner::All
                     && !has_reply
-                    && !is_refusal(&before.why) =>
+                    && before.why != ProbeError::Refused =>
             {
                 before
             }
@@ -302,7 +302,9 @@ mod tests {
                 sent.push(attempt.egress);
                 schedule.record(
                     attempt,
-                    passes(attempt.egress).then_some(()).ok_or_else(String::new),
+                    passes(attempt.egress)
+                        .then_some(())
+                        .ok_or(ProbeError::NoReply),
                 );
             }
         }
@@ -380,7 +382,7 @@ mod tests {
         schedule.follow(&endpoints(1000, OTHER), at(0));
         run(&mut schedule, (0, 20_000), |_| true);
         let failed = schedule.take(at(21_000)).unwrap();
-        schedule.record(failed, Err(String::new()));
+        schedule.record(failed, Err(ProbeError::NoReply));
         assert_eq!(schedule.take(at(22_000)).unwrap().endpoint, failed.endpoint);
     }
 

@@ -101,7 +101,7 @@ async fn send_probes(
     mut methods: watch::Receiver<Methods>,
 ) {
     let mut peers = node.local.peer_table.changes();
-    let mut probes = JoinSet::<(Attempt, Result<(), String>)>::new();
+    let mut probes = JoinSet::<(Attempt, Result<(), super::ProbeError>)>::new();
     loop {
         let now = node.clock.now();
         let (attempt, due) = {

@@ -6,7 +6,7 @@ use model::Instant;
 use proto::admin::v1::Evidence;
 use proto::admin::v1::evidence::State;
 
-use super::{Failure, Observation};
+use super::{Failure, Observation, ProbeError};
 use crate::timing::millis;
 
 /// Probes must fail for this long to prove an outage. By then the owner has looked for clients.
@@ -96,7 +96,8 @@ pub(super) fn judge(
             let down = down_since(&comparable(atm), fresh_for, now);
             let state = down.map_or(State::ProbeFails, |_| State::Down);
             let mut verdict = evidence(state, (failure.since, atm));
-            verdict.failure.clone_from(&failure.why);
+            verdict.failure = failure.why.to_string();
+            verdict.refused = failure.why == ProbeError::Refused;
             if let Some((arrival, forwarder)) = arrival {
                 forwarder.clone_into(&mut verdict.forwarder);
                 verdict.server.clone_from(&arrival.server);
@@ -158,7 +159,7 @@ mod tests {
                 "f" => {
                     seen.failure = Some(Failure {
                         since: time,
-                        why: "no reply".into(),
+                        why: ProbeError::NoReply,
                     })
                 }
                 _ => {
@@ -223,7 +224,7 @@ mod tests {
         };
         let failure = Failure {
             since: at(98),
-            why: "no reply".into(),
+            why: ProbeError::NoReply,
         };
         for (failure, state) in [(None, State::Handshake), (Some(failure), State::Pending)] {
             let own = Observation {

@@ -6,10 +6,20 @@ use model::Instant;
 use proto::peer::v1::EndpointObservation;
 use proto::peer::v1::endpoint_observation::Kind as WireKind;
 
-use super::{Arrival, Endpoint, Failure, Kind, Observation};
+use super::{Arrival, Endpoint, Failure, Kind, Observation, ProbeError};
 use crate::cluster::peer::local_node::{address_from, address_to};
 use crate::health::reports::cut;
 use crate::timing::millis;
+
+/// The code of [`ProbeError::Refused`] in `EndpointObservation::failure`.
+const REFUSED: &str = "connection refused";
+
+fn encode_error(error: &ProbeError) -> String {
+    match error {
+        ProbeError::Refused => REFUSED.to_owned(),
+        ProbeError::NoReply | ProbeError::Other(_) => error.to_string(),
+    }
+}
 
 pub(super) fn encode(endpoint: Endpoint, seen: Observation, now: Instant) -> EndpointObservation {
     let age = |at: Instant| millis(now.saturating_since(at));
@@ -19,7 +29,10 @@ pub(super) fn encode(endpoint: Endpoint, seen: Observation, now: Instant) -> End
         Kind::Floating => WireKind::Floating,
         Kind::Atm => WireKind::Atm,
     };
-    let (failing_ms, failure) = seen.failure.map(|it| (age(it.since), it.why)).unzip();
+    let (failing_ms, failure) = seen
+        .failure
+        .map(|it| (age(it.since), encode_error(&it.why)))
+        .unzip();
     let arrival_ms = seen.arrival.as_ref().map(|it| age(it.at));
     let (server, dropped) = seen
         .arrival
@@ -58,7 +71,11 @@ pub(super) fn decode(wire: EndpointObservation, now: Instant) -> Option<(Endpoin
         },
         port: wire.port.try_into().ok()?,
     };
-    let (why, server, dropped) = (cut(wire.failure), cut(wire.server), cut(wire.dropped));
+    let why = match wire.failure.as_str() {
+        REFUSED => ProbeError::Refused,
+        _ => ProbeError::Other(cut(wire.failure)),
+    };
+    let (server, dropped) = (cut(wire.server), cut(wire.dropped));
     let observation = Observation {
         passed: time(wire.passed_ms),
         failure: time(wire.failing_ms).map(|since| Failure { since, why }),
@@ -73,4 +90,39 @@ pub(super) fn decode(wire: EndpointObservation, now: Instant) -> Option<(Endpoin
         }),
     };
     Some((endpoint, observation))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The text is what 0.2.0 sends and expects.
+    #[test]
+    fn a_refusal_reaches_the_other_atms_as_a_refusal() {
+        let now = Instant::default();
+        let endpoint = Endpoint {
+            address: [10, 1, 0, 100].into(),
+            kind: Kind::Tcp,
+            port: 25,
+        };
+        for (why, text) in [
+            (ProbeError::Refused, "connection refused"),
+            (ProbeError::Other("no route".to_owned()), "no route"),
+        ] {
+            let failure = Some(Failure {
+                since: now,
+                why: why.clone(),
+            });
+            let sent = encode(
+                endpoint,
+                Observation {
+                    failure,
+                    ..Observation::default()
+                },
+                now,
+            );
+            assert_eq!(sent.failure, text);
+            assert_eq!(decode(sent, now).unwrap().1.failure.unwrap().why, why);
+        }
+    }
 }
