@@ -1,4 +1,4 @@
-//! A cluster whose part has thousands of VIPs on 100 nodes, as under Kubernetes (ADR-0042).
+//! A cluster whose part has thousands of VIPs on 100 nodes, as under Kubernetes (ADR-0041).
 //!
 //! Two nodes are hosts that run `atmd` and use `tunnel`. The other nodes are extra addresses on the
 //! second host, and use `direct`.

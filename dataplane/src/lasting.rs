@@ -1,4 +1,4 @@
-//! Keeps a BPF program that must outlive `atmd` attached, ahead of all other programs' (ADR-0055).
+//! Keeps a BPF program that must outlive `atmd` attached, ahead of all other programs' (ADR-0030).
 //!
 //! A tc program may end the chain, as Cilium's does, and those behind it then never run.
 

@@ -1,4 +1,4 @@
-//! `atmctl status --check` and `atmctl wait`: show the cluster's own assessment (ADR-0027) in one
+//! `atmctl status --check` and `atmctl wait`: show the cluster's own assessment (ADR-0046) in one
 //! line, for monitoring systems and scripts.
 
 use std::time::{Duration, Instant};

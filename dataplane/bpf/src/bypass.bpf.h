@@ -1,4 +1,5 @@
-// Keeps the host's own traffic, and the excess of a flood, from user space (ADR-0033).
+// Keeps the host's own traffic, and the excess of a flood, from user space
+// (docs/design/packets.md).
 
 INLINE __u32 roles_of(struct work *work, const void *address, bool is_ipv6)
 {

@@ -1,5 +1,5 @@
 //! Configures the packet socket's filter so that the host's own traffic bypasses the engine
-//! (ADR-0033).
+//! (docs/design/packets.md).
 
 use std::collections::BTreeMap;
 use std::io;

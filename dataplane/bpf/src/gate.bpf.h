@@ -1,4 +1,4 @@
-// The egress gate (ADR-0006).
+// The egress gate (docs/design/failover.md).
 
 // Runs at the tc egress hook, and drops marked frames once the lease has expired.
 SEC("classifier") int atm_gate(struct __sk_buff *skb)

@@ -1,12 +1,12 @@
 //! Loads the BPF programs of `atm.bpf.c`, and reads and writes their maps.
 //!
-//! The egress gate drops marked frames after the lease's deadline (ADR-0006). The fast path
-//! forwards packets and opens connections by maps that the core fills (ADR-0065). The fence drops
-//! the packets of floating addresses after the same deadline (ADR-0030). The bypass keeps the
-//! host's own traffic from the engine (ADR-0033). The guard hides the VIPs from the host, and the
-//! screen shows first packets to its firewall (ADR-0054). All need CAP_BPF and CAP_NET_ADMIN. The
-//! fast path and the bypass need Linux 6.1, and the others 5.10. Times are nanoseconds of this
-//! process's CLOCK_BOOTTIME.
+//! The egress gate drops marked frames after the lease's deadline (docs/design/failover.md). The
+//! fast path forwards packets and opens connections by maps that the core fills (ADR-0065). The
+//! fence drops the packets of floating addresses after the same deadline (ADR-0030). The bypass
+//! keeps the host's own traffic from the engine (docs/design/packets.md). The guard hides the VIPs
+//! from the host, and the screen shows first packets to its firewall (ADR-0054). All need CAP_BPF
+//! and CAP_NET_ADMIN. The fast path and the bypass need Linux 6.1, and the others 5.10. Times are
+//! nanoseconds of this process's CLOCK_BOOTTIME.
 //!
 //! A `tunnel` server loads `tunnel.bpf.c` instead (ADR-0058).
 

@@ -29,7 +29,7 @@ pub enum Verdict {
     Reset,
     /// A SYN reuses the ports of a connection that may still be alive, so the ATM replied with a
     /// challenge ACK (ADR-0016). Or its client is at its limit, and is asked about its connections
-    /// (ADR-0062). An RST in answer has this verdict, too.
+    /// (ADR-0016). An RST in answer has this verdict, too.
     Challenge,
     /// This ATM is a backup, and passed the frame to the active ATM.
     Relayed,

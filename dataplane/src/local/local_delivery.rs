@@ -1,4 +1,4 @@
-//! Delivers packets to this host's own stack, for a host that is both ATM and server (ADR-0012).
+//! Delivers packets to this host's own stack, for a host that is both ATM and server (ADR-0017).
 //!
 //! An IPPROTO_RAW socket sends complete IP packets (raw(7)). A tunnel packet addressed to the host
 //! itself arrives on the loopback interface, where the server role decapsulates it as usual.

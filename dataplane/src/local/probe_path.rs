@@ -1,5 +1,5 @@
 //! Sends health checks along the clients' path: to a VIP, through one server, by that server's
-//! forwarding method (ADR-0018).
+//! forwarding method (docs/design/health.md).
 //!
 //! A check of the server's own address proves nothing about its tunnel, VIP or firewall. So each
 //! pair of server and VIP gets an alias address behind a TUN device, which any program can connect

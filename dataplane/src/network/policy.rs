@@ -1,4 +1,5 @@
-//! Reads the host's policy rules and their tables, so that balanced packets follow them (ADR-0020).
+//! Reads the host's policy rules and their tables, so that balanced packets follow them
+//! (docs/design/packets.md).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -2,7 +2,8 @@
 //! and slower than the ring.
 //!
 //! pnet passes bytes to and from its socket unchanged, so we give it a socket that is set up like
-//! the ring's. Each frame then starts with a virtio-net header, in both directions (ADR-0026).
+//! the ring's. Each frame then starts with a virtio-net header, in both directions
+//! (docs/design/packets.md).
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd};

@@ -1,7 +1,7 @@
 //! The `ring` port: a TPACKET_V2 receive ring with virtio-net headers, and `sendmmsg`.
 //!
 //! TPACKET_V2 delivers each frame immediately, whereas V3 delivers blocks of frames on a timer
-//! (ADR-0004). A slot holds one MTU-sized frame. With `PACKET_COPY_THRESH`, the kernel puts a
+//! (ADR-0011). A slot holds one MTU-sized frame. With `PACKET_COPY_THRESH`, the kernel puts a
 //! longer frame (GSO or GRO, up to 64 KiB) on the socket's queue and flags its slot. This keeps the
 //! ring small without truncating frames.
 //!

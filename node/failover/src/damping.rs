@@ -1,4 +1,5 @@
-//! Delays the voluntary moves of an address group after one that did not help (ADR-0040).
+//! Delays the voluntary moves of an address group after one that did not help
+//! (docs/design/addresses.md).
 //!
 //! Each ATM watches the changes of owner for itself, so the new owner needs no message from the
 //! old one. Invariant: no failover waits for this.

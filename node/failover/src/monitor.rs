@@ -1,4 +1,4 @@
-//! Turns the samples of an ATM's detectors into its conditions (ADR-0052).
+//! Turns the samples of an ATM's detectors into its conditions (docs/design/health.md).
 //!
 //! A detector only measures. The rules for raising, clearing and hiding a condition are in the
 //! table of [`Kind`], and only this module applies them.

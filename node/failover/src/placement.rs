@@ -1,5 +1,6 @@
-//! Decides when to transfer an address group to a fitter or a preferred ATM (ADR-0040). The default
-//! group is transferred by a switchover, and other groups by a move.
+//! Decides when to transfer an address group to a fitter or a preferred ATM
+//! (docs/design/addresses.md). The default group is transferred by a switchover, and other groups
+//! by a move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

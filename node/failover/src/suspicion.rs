@@ -1,5 +1,5 @@
 //! The failure detector. It decides when a quorum suspects that the leader has failed, and which
-//! voter then starts an election (ADR-0007).
+//! voter then starts an election (docs/design/failover.md).
 //!
 //! A voter suspects a leader whose heartbeats have stopped, or whose host refuses connections. A
 //! voter campaigns only if it is part of a quorum that suspects the leader of the same term. Within

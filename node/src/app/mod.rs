@@ -73,7 +73,7 @@ impl App {
             let why = "atmd is running on this host: stop it first".to_owned();
             return Err(ExitReason::NotCleaned(why).into());
         }
-        // The server role goes first, because its VIPs must not outlast the firewall (ADR-0012).
+        // The server role goes first, because its VIPs must not outlast the firewall (ADR-0017).
         let mut done = role::clean_up(&settings.data_dir).await?;
         let removed = clean_up::remove_leftovers().await;
         done.extend(removed.map_err(|error| ExitReason::NotCleaned(error.to_string()))?);

@@ -24,7 +24,7 @@ const SOFTWARE: i32 = 70;
 ///
 /// A panic in any thread or task exits at once with code 70. A half-working process could keep its
 /// role without doing its job, whereas a dead one causes a failover. The host is left as after
-/// `kill -9`: the firewall for the VIPs stays (ADR-0012), and the next start takes over the rest.
+/// `kill -9`: the firewall for the VIPs stays (ADR-0017), and the next start takes over the rest.
 pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
     std::panic::set_hook(Box::new(end_by_panic));
     restore_name();

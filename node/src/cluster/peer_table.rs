@@ -1,7 +1,8 @@
-//! The latest status of every other ATM (ADR-0045).
+//! The latest status of every other ATM (docs/design/failover.md).
 //!
-//! Each peer is queried once a second, and at once when its `Watch` stream reports a change. An
-//! entry can be stale, so a caller that needs a current status uses [`Node::query_peers`].
+//! Each peer is queried once a second, and at once when its `Watch` stream reports a change. While
+//! all ATMs reply and are fit, every other round is skipped. An entry can be stale, so a caller
+//! that needs a current status uses [`Node::query_peers`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -26,7 +26,7 @@ use crate::host::{FirewallReport, HostFirewall};
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The pause after each route check, as a multiple of the check's duration. It limits the checks to
-/// a third of a CPU, even with thousands of VIPs (ADR-0042).
+/// a third of a CPU, even with thousands of VIPs (ADR-0041).
 const ROUTES_PAUSE_FACTOR: u32 = 2;
 
 /// The reconcilers of the firewall rules and of the hairpin routes.

@@ -1,4 +1,5 @@
-//! Waits for the moves that a shutdown or an operator's command has caused (ADR-0040).
+//! Waits for the moves that a shutdown or an operator's command has caused
+//! (docs/design/addresses.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Checks that new TCP connections to the other ATMs succeed (ADR-0027).
+//! Checks that new TCP connections to the other ATMs succeed (ADR-0046).
 //!
 //! A stateful firewall or a full conntrack table lets the open connections through, so Raft and
 //! the status queries notice nothing. An election and a restart need new connections, and so do the

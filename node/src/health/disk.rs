@@ -1,5 +1,5 @@
 //! Detects a disk that is slow, hangs or fails, from the syncs of the log and from probes
-//! (ADR-0027). An idle backup does not use its disk, but needs it for an election.
+//! (ADR-0046). An idle backup does not use its disk, but needs it for an election.
 
 use std::time::Duration;
 

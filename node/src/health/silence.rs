@@ -1,4 +1,4 @@
-//! Diagnoses an interface on which other ATMs do not reply to ARP (ADR-0020).
+//! Diagnoses an interface on which other ATMs do not reply to ARP (docs/design/packets.md).
 //!
 //! Only running ATMs are considered: those that answer a Hello, or whose beacons arrive on any
 //! interface. If other hosts reply, the fault is elsewhere and this ATM only warns. If no host

@@ -14,7 +14,7 @@ const FOR_DAEMON: [CapabilitySet; 4] = [
     CapabilitySet::NET_ADMIN,
     // Opens packet sockets and sends pings.
     CapabilitySet::NET_RAW,
-    // Loads the BPF program that enforces the lease (ADR-0006).
+    // Loads the BPF program that enforces the lease (docs/design/failover.md).
     CapabilitySet::BPF,
     // Allows ports below 1024: the console's, and the source ports in a cluster without
     // certificates.

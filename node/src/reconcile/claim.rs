@@ -1,5 +1,5 @@
 //! Has a provider route each address with a `Claim` line to its owner, and checks that it stays
-//! that way (ADR-0053).
+//! that way (docs/design/addresses.md).
 //!
 //! Invariant: `take` starts only while this ATM owns the address, and is killed when it no longer
 //! does. Its call may still take effect later, which the next owner's checks find.

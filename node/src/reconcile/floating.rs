@@ -1,7 +1,8 @@
 //! Installs this ATM's floating addresses, routes and rules in the kernel (ADR-0030).
 //!
 //! P1 does not depend on this task's speed. The kernel fences the addresses when the lease ends,
-//! and a move waits until this task has reported that the address is gone (ADR-0040).
+//! and a move waits until this task has reported that the address is gone
+//! (docs/design/addresses.md).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

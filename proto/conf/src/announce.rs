@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use super::types::{Config, Program, VirtualHost};
 
-/// A `Claim` line: the program that has a provider route an address to its owner (ADR-0053).
+/// A `Claim` line: the program that has a provider route an address to its owner
+/// (docs/design/addresses.md).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub program: Program,

@@ -1,4 +1,4 @@
-//! Chooses the forwarding method for a server that is also an ATM (ADR-0012).
+//! Chooses the forwarding method for a server that is also an ATM (ADR-0017).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

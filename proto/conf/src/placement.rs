@@ -1,5 +1,5 @@
-//! The options that decide which ATMs serve a virtual host: `active=`, `prefer=` and its own `Track`
-//! lines (ADR-0040).
+//! The options that decide which ATMs serve a virtual host: `active=`, `prefer=` and its own
+//! `Track` lines (docs/design/addresses.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

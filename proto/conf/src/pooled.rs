@@ -1,4 +1,4 @@
-//! Pooled services, which refer to a pool and share its servers and health checks (ADR-0042).
+//! Pooled services, which refer to a pool and share its servers and health checks (ADR-0041).
 //!
 //! In a configuration file, each server lists its services, so the size grows with the number of
 //! servers times the number of services. Pooled services avoid this: all those with the same pool

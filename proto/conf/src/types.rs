@@ -659,7 +659,8 @@ impl AgentOptions {
 const FTP_DATA: u16 = 20;
 
 impl Service {
-    /// Returns true if all connections go to one server, the current primary (ADR-0029).
+    /// Returns true if all connections go to one server, the current primary
+    /// (docs/design/health.md).
     #[must_use]
     pub const fn is_single_writer(&self) -> bool {
         self.agent_options.standby.is_some()

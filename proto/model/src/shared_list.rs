@@ -1,4 +1,4 @@
-//! Lists that many virtual services have in common, such as their servers (ADR-0042).
+//! Lists that many virtual services have in common, such as their servers (ADR-0041).
 //!
 //! Invariant: sharing is only an optimization. No result depends on whether two equal lists use the
 //! same allocation, so ATMs agree regardless of which lists they share in memory (P4).

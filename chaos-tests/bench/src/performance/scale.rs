@@ -1,4 +1,4 @@
-//! Measures the cost of changing a part with 20, 200 and 2,000 VIPs on 100 nodes (ADR-0042).
+//! Measures the cost of changing a part with 20, 200 and 2,000 VIPs on 100 nodes (ADR-0041).
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Hosts that are both ATM and server (ADR-0012). The active ATM's local server gets its share of
+//! Hosts that are both ATM and server (ADR-0017). The active ATM's local server gets its share of
 //! connections, and a switchover breaks none of them.
 
 use std::collections::{BTreeMap, BTreeSet};

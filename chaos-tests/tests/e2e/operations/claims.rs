@@ -1,4 +1,5 @@
-//! An address that a provider moves (ADR-0053). The provider is a file that names the owner.
+//! An address that a provider moves (docs/design/addresses.md). The provider is a file that names
+//! the owner.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Tests placing addresses on different ATMs, with real programs (ADR-0040).
+//! Tests placing addresses on different ATMs, with real programs (docs/design/addresses.md).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

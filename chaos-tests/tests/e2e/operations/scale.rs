@@ -1,4 +1,4 @@
-//! A part with 2,000 VIPs on 100 nodes (ADR-0042).
+//! A part with 2,000 VIPs on 100 nodes (ADR-0041).
 
 use std::thread::sleep;
 use std::time::Duration;

@@ -24,7 +24,7 @@ use super::{plan, start_or_skip, start_with};
 use crate::bare_lab;
 use crate::common::retry;
 
-/// The outer address, the VIP, and the MSS that fits an MTU of 1500 (ADR-0009).
+/// The outer address, the VIP, and the MSS that fits an MTU of 1500 (docs/design/packets.md).
 pub(super) const COMBINATIONS: [(IpAddr, IpAddr, u16); 4] = [
     (SERVER, VIP, 1440),
     (SERVER, VIP6, 1420),

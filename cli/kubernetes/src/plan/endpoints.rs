@@ -1,4 +1,4 @@
-//! Chooses the nodes of a Service from its EndpointSlices (ADR-0049).
+//! Chooses the nodes of a Service from its EndpointSlices (ADR-0043).
 
 use std::collections::BTreeSet;
 

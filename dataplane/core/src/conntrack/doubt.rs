@@ -1,4 +1,4 @@
-//! The reasons not to count a TCP connection that its client has not closed (ADR-0062).
+//! The reasons not to count a TCP connection that its client has not closed (ADR-0016).
 //!
 //! Invariant: a doubt changes no state, timer or queue, so it never costs a connection its entry.
 //! Only a [connected](FlowState::is_connected) entry has one.

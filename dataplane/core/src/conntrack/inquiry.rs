@@ -1,4 +1,4 @@
-//! Verifies a client's count before the client is refused for `max-per-client=` (ADR-0062).
+//! Verifies a client's count before the client is refused for `max-per-client=` (ADR-0016).
 //!
 //! The ATM sends the client a bare ACK outside the window of each connection. A host answers with
 //! an ACK if it has the connection, and otherwise with an RST (RFC 9293 §3.10.7.1, §3.10.7.4).

@@ -1,4 +1,4 @@
-//! Limits the rate of ARP and neighbour discovery frames on an interface (ADR-0020).
+//! Limits the rate of ARP and neighbour discovery frames on an interface (docs/design/packets.md).
 //!
 //! Switches with dynamic ARP inspection shut down a port that sends more than 15 ARP packets in a
 //! second. Urgent frames are only counted. The others wait until the count leaves room for them.

@@ -1,5 +1,5 @@
 //! Measures the frame loss on an interface, from the replies to ARP requests and neighbour
-//! solicitations (ADR-0020).
+//! solicitations (docs/design/packets.md).
 //!
 //! A lost reply does not tell whose link lost it, so two neighbours are compared. The loss is
 //! attributed to this interface only if both show it. Extra requests are sent only during a

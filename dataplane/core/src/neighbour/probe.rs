@@ -1,5 +1,5 @@
 //! Checks that an interface is connected to its network, by requesting its neighbours' MAC
-//! addresses (ADR-0020).
+//! addresses (docs/design/packets.md).
 //!
 //! Invariant: only replies from probed hosts count. Other frames arrive even if the interface is in
 //! the wrong VLAN or cannot send.

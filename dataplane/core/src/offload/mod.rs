@@ -41,7 +41,7 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 const LOAD_SLICE: usize = 512;
 
 /// The addresses whose TCP and UDP packets the forwarder must receive. Other TCP and UDP packets
-/// may bypass the forwarder, because it would only leave them to the host (ADR-0033).
+/// may bypass the forwarder, because it would only leave them to the host (docs/design/packets.md).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterAddresses {
     /// The forwarder always needs packets to these VIPs. If another ATM owns the VIP, they may have

@@ -5,7 +5,7 @@
 //! for a VIP and replies from servers behind NAT.
 //!
 //! Invariant: frames that came from an ATM are never relayed, so each is relayed at most once
-//! (ADR-0010).
+//! (ADR-0063).
 
 use std::net::IpAddr;
 use std::time::Duration;

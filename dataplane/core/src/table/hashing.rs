@@ -132,7 +132,7 @@ impl ServiceHashing {
             activity.last_report = None;
         }
         // Within its epoch, the active ATM loses no connection. A fork and its merge set the mark
-        // only in case the epoch ends, and `begin_epoch` then reads it (ADR-0062).
+        // only in case the epoch ends, and `begin_epoch` then reads it (ADR-0032).
         let leader_epoch = (role == AddressRole::LEADER).then_some(table.roles.last_epoch);
         let adds_none = |old: &Self| {
             (leader_epoch.is_some() && old.leader_epoch == leader_epoch)

@@ -1,4 +1,4 @@
-//! Sorts each server list only once, however many services share it (ADR-0042).
+//! Sorts each server list only once, however many services share it (ADR-0041).
 
 use model::ids::ServerId;
 use model::{ListInterner, PerList, SharedList};

@@ -346,7 +346,7 @@ pub struct RealServer {
     /// The next hop: the server itself if it is on-link, and otherwise a router. `None` if there is
     /// no route.
     pub next_hop: Option<Hop>,
-    /// Set if the server is this host. Its packets go to the local stack (ADR-0012).
+    /// Set if the server is this host. Its packets go to the local stack (ADR-0017).
     pub here: bool,
     /// The forwarding method. A `direct` server that is also an ATM is reached by `tunnel`.
     pub method: ForwardingMethod,

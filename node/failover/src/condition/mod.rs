@@ -1,4 +1,5 @@
-//! The conditions of an ATM: everything that its own detectors can find wrong (ADR-0052).
+//! The conditions of an ATM: everything that its own detectors can find wrong
+//! (docs/design/health.md).
 //!
 //! [`Kind::rule`] is the only place that says what a condition means. The ATM's fitness, the
 //! status, the log, the metrics and docs/conditions.md are derived from it.

@@ -1,5 +1,5 @@
-//! Makes all failover decisions, and performs no IO (ADR-0045). The daemon's driver and the lease
-//! simulation both run this code.
+//! Makes all failover decisions, and performs no IO (docs/design/failover.md). The daemon's driver
+//! and the lease simulation both run this code.
 //!
 //! The caller passes events to [`Controller::step`], gives the engine the resulting lease, and only
 //! then runs the actions. It holds the locks on the state and on the [`Leases`] during a step.

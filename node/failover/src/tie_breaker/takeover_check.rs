@@ -12,7 +12,7 @@ use model::Instant;
 const LENGTH: Duration = Duration::from_secs(3);
 
 /// The interval between requests. A takeover sends about as many frames in its busiest second, and
-/// a higher rate would exceed the ARP budget of ADR-0020.
+/// a higher rate would exceed the ARP budget of docs/design/packets.md.
 pub(super) const INTERVAL: Duration = Duration::from_millis(125);
 
 /// A takeover check fails once it has lost this many requests, and at least one in [`LOSS_ONE_IN`].

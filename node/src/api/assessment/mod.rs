@@ -1,4 +1,4 @@
-//! Assesses the cluster's health (P13, ADR-0027). `atmctl`, `/readyz`, the console, the metrics and
+//! Assesses the cluster's health (P13, ADR-0046). `atmctl`, `/readyz`, the console, the metrics and
 //! the alerts show the result of [`assess`], and have no rules of their own.
 //!
 //! Invariant: this module does no IO and reads no clock. It visits each ATM, server and service a

@@ -1,4 +1,4 @@
-//! Serves the HTTPS port: the console's files, its sessions, and the API (ADR-0024, ADR-0039).
+//! Serves the HTTPS port: the console's files, its sessions, and the API (ADR-0039).
 //!
 //! Invariant: another site cannot make a browser call the API (CSRF), even if that browser has a
 //! client certificate.

@@ -1,5 +1,5 @@
 //! Shares this ATM's [`Monitor`] between the detectors and the readers of its conditions, and logs
-//! each change (ADR-0052).
+//! each change (docs/design/health.md).
 
 #[cfg(test)]
 mod reference;

@@ -1,5 +1,5 @@
-//! Leader failure detection (ADR-0007). A follower suspects the leader if its heartbeats stop or
-//! its host refuses connections. A quorum of suspicions starts an election.
+//! Leader failure detection (docs/design/failover.md). A follower suspects the leader if its
+//! heartbeats stop or its host refuses connections. A quorum of suspicions starts an election.
 //!
 //! `failover::suspicion` makes the decisions. This module connects it to the clock, the network
 //! and openraft.

@@ -1,4 +1,4 @@
-//! Pauses the heartbeats of a leader that gets no response from a quorum (ADR-0007).
+//! Pauses the heartbeats of a leader that gets no response from a quorum (docs/design/failover.md).
 //!
 //! Such a leader can commit nothing and has no lease, but a backup that still receives its
 //! heartbeats will not help to elect another. openraft has a similar pause

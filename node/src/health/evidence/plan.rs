@@ -238,7 +238,7 @@ fn plan_service(
         entry.ports.first()
     };
     let is_checked = is_checked_port && service.agent != Agent::None;
-    // kube-proxy applies the same networks, and makes no exception for probes (ADR-0049).
+    // kube-proxy applies the same networks, and makes no exception for probes (ADR-0043).
     let is_filtered = !service.allow.is_empty() && config.has_dnat_on_servers(entry.vip);
     let (kind, method) = match entry.protocol {
         Protocol::Tcp if is_filtered => (Kind::Tcp, None),

@@ -71,7 +71,7 @@ pub struct Plan {
     /// The IPv4 and IPv6 VIPs, at most [`VIPS_MAX`] in total.
     pub vips: Vec<IpAddr>,
     /// Those of `vips` that another program translates. They are not added to `lo`, so that they
-    /// lead neither to a socket of this host, nor to a NodePort or a published port (ADR-0049).
+    /// lead neither to a socket of this host, nor to a NodePort or a published port (ADR-0043).
     pub dnat_vips: Vec<IpAddr>,
     /// The ports that packets from the tunnel may reach.
     pub ports: ServicePorts,

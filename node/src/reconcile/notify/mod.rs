@@ -3,7 +3,7 @@
 //! Invariants: the daemon never blocks on a program, and the last role that a program receives is
 //! the current one. From the MASTER notification until the calls for the next role have finished,
 //! this ATM reports itself as promoted, and the other ATMs delay their promotion (ADR-0030). This
-//! applies separately to each virtual host with its own `Notify` lines (ADR-0040).
+//! applies separately to each virtual host with its own `Notify` lines (docs/design/addresses.md).
 
 mod order;
 mod queues;

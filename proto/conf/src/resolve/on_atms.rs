@@ -1,4 +1,4 @@
-//! Checks the forwarding method of servers that are also ATMs (ADR-0012).
+//! Checks the forwarding method of servers that are also ATMs (ADR-0017).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Checks `active=`, `prefer=` and the `Track` lines of virtual hosts (ADR-0040).
+//! Checks `active=`, `prefer=` and the `Track` lines of virtual hosts (docs/design/addresses.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

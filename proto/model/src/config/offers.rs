@@ -2,7 +2,7 @@
 //!
 //! The configuration links them by name, through virtual hosts and pools. The links are resolved
 //! once per configuration, and virtual services with identical links share the result. The index
-//! therefore grows with the sum of the services and the servers, not their product (ADR-0042).
+//! therefore grows with the sum of the services and the servers, not their product (ADR-0041).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

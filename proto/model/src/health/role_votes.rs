@@ -1,4 +1,5 @@
-//! Derives the servers' roles in single-writer services from the ATMs' reports (ADR-0029).
+//! Derives the servers' roles in single-writer services from the ATMs' reports
+//! (docs/design/health.md).
 //!
 //! A role is accepted if a majority of the ATMs with a result for the server report it. An ATM is
 //! not counted if its check failed or it has stopped reporting. A tie changes nothing.

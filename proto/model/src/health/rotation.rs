@@ -1,5 +1,5 @@
 //! Computes which servers get connections. Services with the same servers share the result
-//! (ADR-0042).
+//! (ADR-0041).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

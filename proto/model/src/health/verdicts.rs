@@ -19,7 +19,7 @@ struct CheckedService<'a> {
     name: &'a str,
     vip: IpAddr,
     pooled: Option<&'a PooledService>,
-    /// Set if no preferred server passes the check. They then need only reply to ping (ADR-0049).
+    /// Set if no preferred server passes the check. They then need only reply to ping (ADR-0043).
     fails_open: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Chooses the one server that gets the connections of a single-writer service (ADR-0029).
+//! Chooses the one server that gets the connections of a single-writer service
+//! (docs/design/health.md).
 //!
 //! A role is separate from health: a standby is healthy. Roles belong to a server and a service
 //! name, so all VIPs with the same servers have the same writer.

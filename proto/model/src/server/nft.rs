@@ -165,7 +165,7 @@ fn tunnel_marking(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> Str
     .concat()
 }
 
-/// Returns the chains for VIPs that a program such as kube-proxy translates (ADR-0049).
+/// Returns the chains for VIPs that a program such as kube-proxy translates (ADR-0043).
 ///
 /// A tunnel packet that it has left alone would be routed back to the ATM, and is dropped. That
 /// happens after the program's own filter, which may reject the packet.

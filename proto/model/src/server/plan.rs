@@ -21,7 +21,7 @@ pub struct ServerSpec {
     pub address: IpAddr,
     /// The VIPs that reach the server, sorted. It has them on `lo`, except the `dnat_vips`.
     pub vips: Vec<IpAddr>,
-    /// Those of `vips` that another program on the server translates, sorted (ADR-0049).
+    /// Those of `vips` that another program on the server translates, sorted (ADR-0043).
     pub dnat_vips: Vec<IpAddr>,
     /// The ports that tunnel packets may reach: the server's service ports, and the ports of health
     /// checks that use the tunnel.

@@ -1,4 +1,4 @@
-//! Derives the groups of addresses that move between ATMs together (ADR-0040).
+//! Derives the groups of addresses that move between ATMs together (docs/design/addresses.md).
 //!
 //! Invariant: every address that an ATM answers for or sends from is in exactly one group. A NAT
 //! connection's VIP and reply address are in the same group.

@@ -35,7 +35,7 @@ impl Fork {
     ///
     /// A fork is always marked as having unsynced connections (ADR-0032), because its ATM may enter
     /// a new cluster epoch at any time and discard its unrecorded connections. Until it does, its
-    /// forwarder disregards the mark (ADR-0062).
+    /// forwarder disregards the mark (ADR-0032).
     pub fn new(mut state: State) -> Self {
         state.is_fork = true;
         state

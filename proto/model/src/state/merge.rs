@@ -87,7 +87,7 @@ impl Merger {
 
     /// Returns the command that precedes the [`records`](Self::records), which may need its servers
     /// and services. It leaves out the hash tables that the fork has committed: they would move the
-    /// connections whose records a crash keeps from following (ADR-0062).
+    /// connections whose records a crash keeps from following (ADR-0032).
     pub fn first_command(&self, fork: &Fork, group: &State, epoch: Epoch) -> Command {
         let mut merge = self.changes(fork, group, epoch);
         let has_rehashed = |own| fork.has_rehashed(own);

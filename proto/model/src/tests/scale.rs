@@ -1,4 +1,4 @@
-//! Counts the lists, checks and bytes needed for 2,000 services on 100 servers (ADR-0042).
+//! Counts the lists, checks and bytes needed for 2,000 services on 100 servers (ADR-0041).
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Tests that thousands of services share their server lists, even across updates (ADR-0042).
+//! Tests that thousands of services share their server lists, even across updates (ADR-0041).
 
 use dataplane_maps::COUNTERS_MAX;
 use model::SharedList;

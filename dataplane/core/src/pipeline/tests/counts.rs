@@ -1,4 +1,4 @@
-//! A connection counts while it is open, and only its own packets can end it (ADR-0062). Each
+//! A connection counts while it is open, and only its own packets can end it (ADR-0016). Each
 //! property runs on random sequences. `hashing::stalls` has the one about a stalled log.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
 //! Tests of servers on the ATM's own host. Their packets go to the local stack, encapsulated as
-//! another ATM would send them (ADR-0012).
+//! another ATM would send them (ADR-0017).
 
 use super::ipv6::{ATM6, CLIENT6, DIRECT6, FOUR_IN_SIX, SIX_IN_FOUR, SIX_IN_SIX, VIP6, table6};
 use super::*;

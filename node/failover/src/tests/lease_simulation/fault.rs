@@ -81,7 +81,7 @@ pub(crate) enum Planted {
     /// An ATM takes over alone with the roles that it last knew.
     KeepsOldRoles,
 
-    // Bugs in the rules for bad disks and useless moves (ADR-0051, ADR-0040).
+    // Bugs in the rules for bad disks and useless moves (ADR-0051, docs/design/addresses.md).
     /// A follower acknowledges entries that its disk has not stored.
     AcknowledgesUnstored,
     /// A follower whose disk hangs acknowledges no heartbeat.

@@ -1,4 +1,5 @@
-//! A seeded simulation of failover (P1, P3; ADR-0001, ADR-0031, ADR-0036 and ADR-0045).
+//! A seeded simulation of failover (P1, P3; ADR-0001, ADR-0031, ADR-0036 and
+//! docs/design/failover.md).
 //!
 //! The controller, the leases, the state and its fork are the real ones. Raft, the network, the
 //! clocks, the disks and the engine are simulated, and suffer the faults of [`chaos::Fault`].

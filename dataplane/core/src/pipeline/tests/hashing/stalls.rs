@@ -1,4 +1,4 @@
-//! A stall of the log without a failover leaves no trace, and moves no connection (ADR-0062). Two
+//! A stall of the log without a failover leaves no trace, and moves no connection (ADR-0032). Two
 //! ATMs run on the real replicated state, its fork and its merge.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Tests which servers of a part get connections, and how they get its VIPs (ADR-0049).
+//! Tests which servers of a part get connections, and how they get its VIPs (ADR-0043).
 
 use super::*;
 use crate::config::names::Names;
