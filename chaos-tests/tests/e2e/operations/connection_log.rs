@@ -207,6 +207,22 @@ fn an_abuse_report_is_traced_while_the_connection_is_open_and_after_a_failover()
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
+fn a_reset_by_a_direct_server_is_logged_within_a_minute() {
+    let Some(site) = Site::start(" direct", Scheduler::Wrr, "auto") else {
+        return;
+    };
+    let [(client, server), _open] = [(); 2].map(|()| site.connect());
+    (&client).write_all(b"unread").unwrap();
+    server.peek(&mut [0]).unwrap();
+    drop(server);
+    let has_line = || fs::read_to_string(site.file()).is_ok_and(|it| it.contains("gone-at-server"));
+    chaos_tests::cluster::eventually("a line", Duration::from_secs(60), has_line).unwrap();
+    let line = site.line_of(client.local_addr().unwrap());
+    assert_eq!((&*line.outcome, &*line.server), ("gone-at-server", "serv1"));
+}
+
+#[test]
 fn the_log_and_the_metrics_name_a_server_that_resets_and_a_client_that_is_refused() {
     let Some(site) = Site::start(FULL_NAT, Scheduler::Wrr, "auto") else {
         return;

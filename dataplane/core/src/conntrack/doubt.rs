@@ -6,6 +6,7 @@
 use conf::Protocol;
 
 use super::entry::FlowState;
+use super::log::Ending;
 use super::{Connection, Connections};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,5 +98,11 @@ impl Connections {
         // The packet that ends the doubt must reach user space.
         self.withdraw(id);
         self.count(id, before);
+        // The idle timeout would delay the line by hours.
+        if doubt == Doubt::Unlisted {
+            self.entries.log_end(id, Ending::GoneAtServer);
+        } else if before.doubt == Doubt::Unlisted && doubt == Doubt::None {
+            self.entries.resume_story(id);
+        }
     }
 }

@@ -30,6 +30,8 @@ pub enum Ending {
     ResetByClient,
     ResetByServer,
     ResetByAtm,
+    /// Its server's list lacks it. That is the only sign of an RST that bypasses the ATM.
+    GoneAtServer,
     NoHandshake,
     TimedOut,
     /// Another connection has needed its entry or its ports.
@@ -47,6 +49,7 @@ impl Ending {
             Self::ResetByClient => "reset-by-client",
             Self::ResetByServer => "reset-by-server",
             Self::ResetByAtm => "reset-by-atm",
+            Self::GoneAtServer => "gone-at-server",
             Self::NoHandshake => "no-handshake",
             Self::TimedOut => "timed-out",
             Self::Evicted => "evicted",
@@ -160,6 +163,21 @@ impl Entries {
             }
             None => None,
         };
+        self.put_story(at, story);
+    }
+
+    /// Begins a second story for a connection that has outlived its line.
+    pub(super) fn resume_story(&mut self, id: u32) {
+        let story = self.is_logged(self[id].flow).then_some(Story {
+            start: self[id].seen,
+            is_inherited: true,
+            has_server_closed: false,
+            first_bytes: None,
+        });
+        self.put_story(id as usize, story);
+    }
+
+    fn put_story(&mut self, at: usize, story: Option<Story>) {
         while story.is_some() && self.log.stories.len() <= at {
             self.log.stories.push(None);
         }

@@ -16,7 +16,7 @@ use crate::ServerSockets;
 use crate::testing::{FIN, RST};
 
 /// Gives an ATM a list of server 0 that has these client ports at a port of the VIP.
-fn list(atm: &mut Rig, vip_port: u16, ports: impl IntoIterator<Item = u16>) {
+pub(super) fn list(atm: &mut Rig, vip_port: u16, ports: impl IntoIterator<Item = u16>) {
     let local = (VIP, vip_port).into();
     let fingerprint = |port: u16| ServerSockets::fingerprint(local, (CLIENT, port).into());
     let fingerprints = BTreeSet::from_iter(ports.into_iter().map(fingerprint));

@@ -71,6 +71,30 @@ fn a_close_is_logged_once_with_its_bytes_unless_they_may_have_wrapped() {
 }
 
 #[test]
+fn a_connection_that_its_server_lacks_is_logged_at_once_and_again_if_it_was_alive() {
+    let mut rig = logging(1);
+    let start = rig.now;
+    (1..=3).for_each(|port| rig.handshake((port, UNREPLICATED)));
+    rig.sleep(TIMEOUT + 30 * SECOND);
+    counts::list(&mut rig, UNREPLICATED, [3]);
+    let lines = rig.lines().into_iter();
+    let mut lines = Vec::from_iter(lines.map(|it| (it.key.port, it.ending, it.end)));
+    lines.sort_by_key(|it| it.0);
+    assert_eq!(
+        lines,
+        [1, 2].map(|port| (port, Ending::GoneAtServer, start))
+    );
+    rig.resolve_neighbours();
+    for port in [2, 3] {
+        for flags in [ACK, FIN | ACK] {
+            rig.segment((port, UNREPLICATED), flags, (u32::MAX, 500));
+        }
+    }
+    rig.sleep(Duration::from_hours(3));
+    assert_eq!(rig.endings(), [(2, Ending::Closed), (3, Ending::Closed)]);
+}
+
+#[test]
 fn each_connection_from_one_port_has_its_own_line() {
     let mut rig = logging(1);
     for _ in 0..3 {
