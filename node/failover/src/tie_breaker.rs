@@ -367,10 +367,11 @@ impl TieBreakerRules {
         lease.lease(now);
         self.follow_lease(lease, now);
         self.resolve_contest(lease, now);
-        let is_backup = self.may_serve() && lease.held(now).is_none();
-        let is_idle = seen.tie_breaker.is_some() && !self.is_listening(lease, now);
-        self.takeover_check
-            .step(is_backup && is_idle, self.answers(), now);
+        let is_backup = seen.tie_breaker.is_some() && self.may_serve() && lease.held(now).is_none();
+        match is_backup && self.is_listening(lease, now) {
+            true => self.takeover_check.interrupt(now),
+            false => self.takeover_check.step(is_backup, self.answers(), now),
+        }
         let request = self.next_request(lease, now);
         let first = self.renewing_since.or(request.map(|_| now));
         self.renewing_since = first.filter(|_| lease.standalone_lease().is_some());

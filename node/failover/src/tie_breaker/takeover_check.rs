@@ -72,6 +72,16 @@ impl TakeoverCheck {
         }
     }
 
+    /// Gives way to what may be a takeover. The failures stay, because the limit that causes them
+    /// also drops the beacons whose absence begins one.
+    pub(super) fn interrupt(&mut self, now: Instant) {
+        let earliest = now + RETRY;
+        self.due = match self.running.take() {
+            Some(_) => earliest,
+            None => self.due.max(earliest),
+        };
+    }
+
     /// Counts a request, and whether the previous one has had no reply.
     pub(super) fn record_request(&mut self, follows_loss: bool) {
         if let Some(counts) = &mut self.running {

@@ -413,6 +413,20 @@ fn a_takeover_check_finds_a_token_bucket_that_drops_every_other_request() {
 }
 
 #[test]
+fn late_heartbeats_neither_hide_nor_clear_a_failed_takeover_check() {
+    let mut pair = Pair::rate_limited(5, 1);
+    for round in 0..8 {
+        pair.run(5000);
+        for is_heard in [false, true] {
+            (pair.is_connected, pair.atms[B].hears_beacons) = (is_heard, is_heard);
+            pair.run(300);
+        }
+        let found = pair.atms[B].rules.has_failed_takeover_check();
+        assert!(found || round < 3, "in round {round}");
+    }
+}
+
+#[test]
 fn one_lost_request_a_second_fails_no_takeover_check() {
     let mut pair = Pair::rate_limited(1000, 1);
     for tenth in 0..600 {
