@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use failover::fitness::Fitness;
 use model::health::{ClusterEvent, EventKind, Events};
-use model::level::Level as FormatLevel;
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 use proto::admin::v1::{Assessment, Problem};
@@ -50,9 +49,7 @@ pub(super) async fn record_level(api: Arc<Api>) {
             true => info!(status, summary, "the status has changed"),
             false => warn!(status, summary, "the status has changed"),
         }
-        let is_due = node.read(|state| {
-            state.level() >= FormatLevel::SECOND && !is_recorded(state.events(), level)
-        });
+        let is_due = node.read(|state| !is_recorded(state.events(), level));
         if is_due && can_commit(node) {
             node.record_event(EventKind::Status, format!("{status}: {summary}"));
         }

@@ -40,7 +40,6 @@ use model::health::{
     AdminState, CheckPlan, CheckTarget, EventKind, HealthVerdict, OverrideKey, ScriptStep,
 };
 use model::ids::{ConfigNumber, Epoch, NodeId, ServerId};
-use model::level::Level;
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
@@ -504,19 +503,17 @@ impl HealthTask {
                 reason: majority.describe(),
             });
             let mut verdicts = new.take(VERDICTS_MAX).collect();
-            if state.level() >= Level::SECOND {
-                let working =
-                    LazyCell::new(|| self.evidence.working_services(state, self.node.clock.now()));
-                let failure = |target: &CheckTarget| self.prober.failure(target);
-                let works = |id, is_kept| {
-                    working
-                        .get(&id)
-                        .is_some_and(|may_begin| is_kept || *may_begin)
-                };
-                state
-                    .availability()
-                    .keep_last_servers(&mut verdicts, at_ms, failure, works);
-            }
+            let working =
+                LazyCell::new(|| self.evidence.working_services(state, self.node.clock.now()));
+            let failure = |target: &CheckTarget| self.prober.failure(target);
+            let works = |id, is_kept| {
+                working
+                    .get(&id)
+                    .is_some_and(|may_begin| is_kept || *may_begin)
+            };
+            state
+                .availability()
+                .keep_last_servers(&mut verdicts, at_ms, failure, works);
             // The next judgement finds the rest.
             verdicts.truncate(2 * VERDICTS_MAX);
             verdicts
@@ -683,9 +680,7 @@ impl HealthTask {
         if tokio::time::Instant::now() >= *until {
             doubted.clear();
         }
-        // An active ATM of an older release does not send its doubts.
-        let is_backup = self.node.serving().lease.is_none()
-            && self.node.read(|state| state.level() >= Level::SECOND);
+        let is_backup = self.node.serving().lease.is_none();
         self.prober.set_pace(prober::Pace {
             is_slow: is_backup && doubts.is_empty() && doubted.is_empty(),
             doubted: doubted.clone(),

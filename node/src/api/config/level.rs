@@ -1,7 +1,6 @@
 //! Compares a new version with the cluster's format level (ADR-0050).
 
 use conf::Config;
-use model::health::EventKind;
 use model::level::Level;
 use model::state::State;
 use proto::admin::v1;
@@ -12,51 +11,19 @@ use crate::api::convert;
 /// Refuses an option at whose log entry an ATM of an older release would stop, or that it would
 /// take for something else.
 pub(super) fn check(state: &State, config: &Config) -> Result<(), Status> {
-    let refuse = |option, level| {
-        Err(Status::failed_precondition(format!(
-            "{option} needs format level {level}: first upgrade and start every ATM, or leave the \
-             option out"
-        )))
-    };
-    if state.level() < Level::SECOND
-        && let Some(option) = of_second_level(config).next()
-    {
-        return refuse(option, Level::SECOND);
-    }
     if state.level() < Level::THIRD {
         // What the version in force has, an edit may keep.
         let known = state.current().map(|it| it.file.uses_of_level_3());
         let mut uses = config.uses_of_level_3().into_iter();
         if let Some(option) = uses.find(|it| known.as_ref().is_none_or(|all| !all.contains(it))) {
-            return refuse(option, Level::THIRD);
+            return Err(Status::failed_precondition(format!(
+                "{option} needs format level {}: first upgrade and start every ATM, or leave the \
+                 option out",
+                Level::THIRD
+            )));
         }
     }
     Ok(())
-}
-
-fn of_second_level(config: &Config) -> impl Iterator<Item = String> {
-    let of_services = config.services.iter().filter_map(|it| {
-        let option = it
-            .waits_for_log
-            .then_some("on-stall=")
-            .or(it.idle_timeout.map(|_| "timeout="))?;
-        Some(format!("`{option}` of service {}", it.name))
-    });
-    let named = config
-        .atm_pool
-        .atms
-        .iter()
-        .filter(|it| it.given_name.is_some());
-    let hosts = config
-        .virtual_hosts
-        .iter()
-        .filter(|it| !it.ports.is_empty());
-    let mut events = config.notify.iter().flat_map(|it| &it.events);
-    let event = events.find(|it| *it == EventKind::Status.as_str());
-    of_services
-        .chain(named.map(|it| format!("`name=` of ATM {}", it.host)))
-        .chain(hosts.map(|it| format!("`ports=` of virtual host {}", it.host)))
-        .chain(event.map(|it| format!("`events={it}`")))
 }
 
 /// Warns of each service whose IPv6 clients lose their servers, because `config` ends the meaning
@@ -115,14 +82,9 @@ mod tests {
     #[test]
     fn an_option_waits_for_its_level() {
         let plain = "tcp:80 connect";
-        for (after, level) in [("tcp:80 none timeout=60", 2), ("tcp:80 smtp", 3)] {
-            let why = refusal(Level(level - 1), plain, after).unwrap();
-            assert!(
-                why.contains(&format!("web needs format level {level}")),
-                "{why}"
-            );
-            assert_eq!(refusal(Level(level), plain, after), None);
-        }
+        let why = refusal(Level::SECOND, plain, "tcp:80 smtp").unwrap();
+        assert!(why.contains("web needs format level 3"), "{why}");
+        assert_eq!(refusal(Level::THIRD, plain, "tcp:80 smtp"), None);
     }
 
     #[test]

@@ -246,8 +246,13 @@ impl LocalNode {
         let own = self.monitor.conditions();
         let shown = own.all().iter();
         let shown = shown.filter(|it| is_trusted || it.kind.prevents_takeover());
-        let is_legacy = request.format_level <= Level::FIRST.0.into();
-        monitor::wire::write(&shown.cloned().collect(), is_legacy, reply);
+        monitor::wire::write(&shown.cloned().collect(), reply);
+        if request.format_level == u32::from(Level::FIRST.0) {
+            reply.fault = format!(
+                "its atmd {SOFTWARE} cannot work beside 0.1.0: install 0.2.0 on every ATM first"
+            );
+            reply.vote_fault.clone_from(&reply.fault);
+        }
     }
 
     /// While this is true, this ATM asks the leader to replace its old member.

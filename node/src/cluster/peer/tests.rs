@@ -815,3 +815,22 @@ fn serve(service: PeerService, listener: TcpListener) -> AbortOnDropHandle<()> {
     });
     AbortOnDropHandle::new(serves)
 }
+
+#[tokio::test]
+async fn an_atm_of_the_first_release_is_told_to_upgrade() {
+    let local = local_node("atm1");
+    for (format_level, is_told) in [(1, true), (2, false)] {
+        let request = v1::HelloRequest {
+            format_level,
+            ..Default::default()
+        };
+        let reply = local.hello(request, None).await.unwrap();
+        for text in [reply.fault, reply.vote_fault] {
+            assert_eq!(
+                text.contains("install 0.2.0 on every ATM"),
+                is_told,
+                "{text}"
+            );
+        }
+    }
+}

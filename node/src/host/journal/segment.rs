@@ -32,7 +32,7 @@ const PURGE: u8 = 4;
 const MARK: u8 = 5;
 const SEALED_MARK: u8 = 6;
 
-/// Says that all earlier records were synced. Version 0.1.0 reads it as a truncation of nothing.
+/// Says that all earlier records were synced. It is stored as a truncation of nothing.
 const SYNCED: (u8, u64, &[u8]) = (TRUNCATE, u64::MAX, &[]);
 
 /// An open segment.
