@@ -90,7 +90,7 @@ fn a_connection_that_its_server_lacks_is_logged_at_once_and_again_if_it_was_aliv
             rig.segment((port, UNREPLICATED), flags, (u32::MAX, 500));
         }
     }
-    rig.sleep(Duration::from_hours(3));
+    (0..3).for_each(|_| rig.sleep(Duration::from_hours(1)));
     assert_eq!(rig.endings(), [(2, Ending::Closed), (3, Ending::Closed)]);
 }
 
