@@ -20,6 +20,9 @@ const HEAD_START_MAX: Duration = Duration::from_millis(100);
 /// The shortest period of the polls of an idle ATM. The periods of its other polls are multiples.
 pub(crate) const TICK: Duration = Duration::from_millis(500);
 
+/// The period of the polls that read a file. Each needs a blocking thread, and so several wakeups.
+pub(crate) const FILE_POLL: Duration = Duration::from_secs(5);
+
 /// Sleeps until `clock` reaches the next multiple of `period`, so that all polls whose periods
 /// divide each other share one wakeup. The sleep takes between 1/4 and 5/4 of the period.
 pub(crate) fn next_poll(clock: &dyn Clock, period: Duration) -> Sleep {
@@ -33,6 +36,15 @@ pub(crate) fn poll_interval(clock: &dyn Clock, period: Duration) -> Interval {
     let mut interval = interval_at(first, period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
+}
+
+/// Shortens a pause of two ticks or more, so that it ends with one of the polls.
+pub(crate) fn end_at_tick(clock: &dyn Clock, pause: Duration) -> Duration {
+    let past = u128::from((clock.now() + pause).as_nanos()) % TICK.as_nanos();
+    match pause >= 2 * TICK {
+        true => pause.saturating_sub(Duration::from_nanos_u128(past)),
+        false => pause,
+    }
 }
 
 fn until_multiple(now: Instant, period: Duration) -> Duration {

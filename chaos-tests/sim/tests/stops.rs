@@ -26,10 +26,5 @@ fn a_leader_that_has_demoted_itself_gets_its_vote_back() {
         log.contains("finished an interrupted change")
     };
     // The window is a few milliseconds long, and any change of the daemon may shift it.
-    assert!(
-        (4124..4160)
-            .chain(4104..4124)
-            .step_by(4)
-            .any(is_interrupted)
-    );
+    assert!((4104..4160).step_by(2).any(is_interrupted));
 }

@@ -178,8 +178,8 @@ impl Kernel {
     }
 
     /// Attaches the fast path to an interface, replacing the filter of its packet socket. Frames
-    /// that the kernel forwards or that take the [bypass](Self::set_bypass) no longer reach that socket.
-    /// Forwarding ends when the socket is closed.
+    /// that the kernel forwards or that take the [bypass](Self::set_bypass) no longer reach that
+    /// socket. Forwarding ends when the socket is closed.
     pub fn attach_fast_path(
         &self,
         iface: u8,

@@ -93,7 +93,7 @@ impl FloatingKeeper {
 
     /// Returns the time after which [`put`](Self::put) must be repeated.
     pub fn interval(&self) -> Duration {
-        Duration::from_secs(self.lifetime_s.into()) / 4
+        Duration::from_secs(self.lifetime_s.into()) / 3
     }
 
     /// Changes the kernel to match `spec`, as far as it can, and renews the lifetimes.

@@ -669,7 +669,7 @@ impl TieBreakerRules {
             lease.standalone_lease().map(|lease| lease.until),
         ];
         let ahead = deadlines.into_iter().flatten().filter(|at| *at > now);
-        let next_contact = lease.member_contact().unwrap_or_default() + self.heartbeat;
+        let next_contact = lease.contact_overdue_at(self.heartbeat);
         ahead.fold(next_contact.max(now + self.interval()), Instant::min)
     }
 

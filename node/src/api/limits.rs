@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use model::state::State;
 use proto::admin::v1;
@@ -12,12 +11,10 @@ use super::convert::{self, Loads};
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::host;
-use crate::timing::{Timing, next_poll};
+use crate::timing::{FILE_POLL, Timing, next_poll};
 
 /// The latest usage of each bounded resource.
 pub(super) type LimitUsage = watch::Sender<Vec<v1::Limit>>;
-
-const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The message of [`Kind::NearLimit`] names this share.
 const WARN_PERCENT: u64 = 80;
@@ -53,7 +50,7 @@ pub(crate) async fn watch_limits(node: Arc<Node>, published: LimitUsage) {
         monitor.observe(Kind::NearLimit, scarce);
         monitor.set_if(Kind::RestartNeeded, needs_restart(&node));
         published.send_replace(limits);
-        next_poll(&*node.clock, INTERVAL).await;
+        next_poll(&*node.clock, FILE_POLL).await;
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use futures_util::future::OptionFuture;
 use model::ids::ConfigNumber;
 use model::state::State;
 use model::state::origin::Origin;
@@ -26,9 +27,10 @@ use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster_file::{ConfigDigest, digest_of, for_log};
 use crate::host::{self, Host};
 use crate::settings::Settings;
-use crate::timing::next_poll;
+use crate::timing::{FILE_POLL, next_poll};
 
-/// The interval between two reads of the file.
+/// The interval between two reads of the file while it may yet be applied, or the version is
+/// unknown.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A reload retries for this long. That covers an election, and lets the other ATMs notice a file
@@ -143,6 +145,7 @@ impl Reloader {
         let mut at_start = self.read().await.ok().map(|(file, _)| file.digest);
         let mut first_version = None;
         loop {
+            let mut settled = None;
             if let Ok(api) = admin.api()
                 && let Some((number, compared)) = self.compare(&api.node).await
             {
@@ -165,9 +168,18 @@ impl Reloader {
                         at_start = None;
                     }
                 }
+                settled = at_start.is_none().then(|| (Arc::clone(&api.node), number));
             }
+            let pause = settled.as_ref().map_or(POLL_INTERVAL, |_| FILE_POLL);
+            let replaced = settled.map(async |(node, number)| {
+                let mut states = node.state_machine.watch();
+                while node.read(|state| state.config_number()) == number
+                    && states.changed().await.is_ok()
+                {}
+            });
             tokio::select! {
-                () = next_poll(&*self.host.clock(), POLL_INTERVAL) => {}
+                () = next_poll(&*self.host.clock(), pause) => {}
+                Some(()) = OptionFuture::from(replaced) => {}
                 // Discard the result: it is already logged, and a signal cannot be replied to.
                 Some(()) = hangups.recv() => drop(self.reload(admin).await),
             }

@@ -18,6 +18,8 @@ use crate::cluster_file::peer_addrs;
 use crate::timing::next_poll;
 
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which a backup copies the history while the cluster has no clients.
+const QUIET_INTERVAL: Duration = Duration::from_secs(10);
 const SAMPLES_MAX: usize = 1800;
 
 /// Returns the history without the samples up to `unix_ms`.
@@ -52,6 +54,9 @@ pub(super) async fn record(node: Arc<Node>, forwarders: Arc<Forwarders>) {
                 .await
                 .unwrap_or_default(),
         };
+        let is_quiet =
+            |it: &v1::TrafficSample| it.connections == 0 && it.bytes_in_per_second == 0.0;
+        let rests = now.is_none() && news.samples.last().is_some_and(is_quiet);
         forwarders.history.send_modify(|all| {
             // Drop overlapping samples, in case a clock was set back.
             let first = news.samples.first().map_or(u64::MAX, |it| it.at_unix_ms);
@@ -62,7 +67,11 @@ pub(super) async fn record(node: Arc<Node>, forwarders: Arc<Forwarders>) {
             (all.paths, all.shares) = (news.paths, news.shares);
         });
         before = now;
+        let until = Instant::now() + QUIET_INTERVAL - INTERVAL / 2;
         next_poll(&*node.clock, INTERVAL).await;
+        while rests && !node.has_leader_lease() && Instant::now() < until {
+            next_poll(&*node.clock, INTERVAL).await;
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use proto::peer::v1;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::cluster::Node;
@@ -58,6 +58,8 @@ pub(crate) struct Entry {
     sent: Instant,
     /// True if a query has failed since this reply.
     is_silent: bool,
+    /// True if a round was skipped since this reply.
+    is_spared: bool,
 }
 
 impl PeerTable {
@@ -114,6 +116,20 @@ impl PeerTable {
         self.is_due.notify_one();
     }
 
+    /// Skips a round and returns true, if all `peers` have replied in the last one and are fit.
+    fn skip_round(&self, peers: usize) -> bool {
+        let is_calm = |it: &Entry| {
+            it.is_current() && !it.is_spared && read_fitness(&it.reply) == Fitness::default()
+        };
+        let mut skips = false;
+        self.entries.send_if_modified(|entries| {
+            skips = entries.len() == peers && entries.values().all(is_calm);
+            entries.values_mut().for_each(|it| it.is_spared |= skips);
+            false
+        });
+        skips
+    }
+
     /// Records the result of a query, unless that of a later query has overtaken it.
     fn record(&self, name: &str, sent: Instant, reply: Option<v1::HelloResponse>) {
         self.entries.send_modify(|entries| {
@@ -127,6 +143,7 @@ impl PeerTable {
                         asked: sent,
                         sent,
                         is_silent: false,
+                        is_spared: false,
                     };
                     entries.insert(name.to_owned(), entry);
                 }
@@ -170,7 +187,7 @@ impl Entry {
     }
 
     fn is_reached(&self) -> bool {
-        self.at.elapsed() < REACHED_FOR
+        self.at.elapsed() < REACHED_FOR + QUERY_INTERVAL * u32::from(self.is_spared)
     }
 }
 
@@ -181,13 +198,24 @@ pub(crate) async fn run(node: Arc<Node>) {
     table.refresh();
     let mut queries = FuturesUnordered::new();
     let (mut busy, mut queried) = (BTreeSet::<String>::new(), BTreeSet::new());
+    let mut ended = BTreeMap::<String, Instant>::new();
     loop {
         tokio::select! {
             biased;
-            Some(name) = queries.next() => drop(busy.remove::<String>(&name)),
+            Some(name) = queries.next() => {
+                busy.remove::<String>(&name);
+                ended.retain(|_, at| at.elapsed() < PAUSE_MIN);
+                ended.insert(name, Instant::now());
+            }
             () = table.is_due.notified() => queried.clear(),
             _ = tick.tick() => {
-                queried.clear();
+                // The even seconds are those of the other polls, whose calls share the segments.
+                let round = (node.clock.now() + QUERY_INTERVAL / 2).as_nanos() / 1_000_000_000;
+                let own = node.local.monitor.conditions().fitness();
+                let may_skip = round % 2 == 1 && own.faults.is_empty() && own.unproven.is_empty();
+                if !(may_skip && table.skip_round(node.peers.now().len())) {
+                    queried.clear();
+                }
                 let index = node.state_machine.read_at(|_, index| index);
                 let mut applied = table.applied.lock();
                 *applied = [applied[1], index];
@@ -199,12 +227,15 @@ pub(crate) async fn run(node: Arc<Node>) {
             }
             queried.insert(peer.name.clone());
             let peer = peer.clone();
+            let earliest = ended.get(&peer.name).map(|at| *at + PAUSE_MIN);
             queries.push(async move {
+                if let Some(at) = earliest.filter(|at| *at > Instant::now()) {
+                    sleep_until(at).await;
+                }
                 let (sent, reply) = (Instant::now(), node.query_peer(&peer).await);
                 if !reply.is_ok_and(|it| it.group == node.group) {
                     table.record(&peer.name, sent, None);
                 }
-                sleep(PAUSE_MIN).await;
                 peer.name
             });
         }
@@ -218,6 +249,8 @@ pub(crate) fn read_fitness(reply: &v1::HelloResponse) -> Fitness {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
+
     use super::*;
 
     #[test]
@@ -256,6 +289,30 @@ mod tests {
                 (0, known)
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_skipped_round_is_no_missed_reply_and_only_a_calm_cluster_skips_one() {
+        let table = PeerTable::default();
+        table.record("atm2", Instant::now(), Some(Default::default()));
+        assert!(!table.skip_round(2), "one has never replied");
+        assert!(table.skip_round(1));
+        assert!(!table.skip_round(1), "two in a row");
+        for reached in [1, 1, 1, 0] {
+            sleep(QUERY_INTERVAL).await;
+            assert_eq!(table.reached().len(), reached);
+        }
+        let conditions = vec![v1::Condition {
+            kind: Kind::Loss.name().to_owned(),
+            is_suspected: true,
+            ..Default::default()
+        }];
+        let lossy = v1::HelloResponse {
+            conditions,
+            ..Default::default()
+        };
+        table.record("atm2", Instant::now(), Some(lossy));
+        assert!(!table.skip_round(1));
     }
 
     #[tokio::test(start_paused = true)]

@@ -121,6 +121,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for RpcConnection<S> {
     }
 }
 
+/// The writes are not vectored, so h2 copies a response of up to 1 KiB beside its trailers. It
+/// would otherwise send those of a response over 256 bytes in a segment of their own.
 impl<S: AsyncWrite + Unpin> AsyncWrite for RpcConnection<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
@@ -129,19 +131,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RpcConnection<S> {
     ) -> Poll<io::Result<usize>> {
         self.check_end(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.check_end(cx)?;
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bytes)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dataplane::SystemClock;
 use dataplane::{FloatingKeeper, FloatingReport, FloatingSpec, Handle};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use super::HostFloating;
 use super::changes::{SETTLE, Schedule};
 use super::filter::NftTable;
 use super::hairpin_routes::GROUPS;
+use crate::timing::end_at_tick;
 
 /// The delay before a failed pass is repeated.
 const RETRY: Duration = Duration::from_millis(500);
@@ -84,7 +86,7 @@ impl KernelFloating {
             (report, RETRY)
         });
         let settle = if has_failed { RETRY } else { SETTLE };
-        let interval = (has_addresses || has_failed).then_some(interval);
+        let interval = (has_addresses || has_failed).then(|| end_at_tick(&SystemClock, interval));
         self.schedule.finish(begun, settle, interval);
         report
     }

@@ -447,9 +447,18 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
 /// cannot serve clients.
 #[test]
 fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
+    lose_daemon(Fault::KILL);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_server_whose_daemon_is_frozen_gets_no_new_connections_until_it_resumes() {
+    lose_daemon(Fault::STOP);
+}
+
+fn lose_daemon(fault: Fault) {
     let host = "serv1";
     let cluster = start!(Spec::new(3, 3).patient());
-    let lab = cluster.lab();
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
     let log = cluster.wait_for_log(host, "decapsulation=");
     if !log.contains("decapsulation=Process") {
@@ -474,7 +483,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     };
     let lasting = cluster.flowing_lines(9);
 
-    lab.inject(Fault::KILL, host).unwrap();
+    let lost = cluster.begin(fault, host);
     let status = is_up(false).unwrap();
     let reason = served(&status).unwrap().down.unwrap().reason;
     assert!(reason.contains("its atmd has disconnected"), "{reason}");
@@ -498,7 +507,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     cluster.heal(&injected);
 
     // The stalled connections to that server resume.
-    lab.inject(Fault::RESTART, host).unwrap();
+    lost.end();
     is_up(true).unwrap();
     cluster
         .wait_until_all_flow(&lasting, REPEATED_WITHIN)

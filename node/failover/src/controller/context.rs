@@ -45,8 +45,7 @@ impl<'a> Context<'a> {
             atms: pool.atms.iter().map(conf::AddAtm::name).collect(),
             preempt: pool.preempt,
         });
-        // While the heartbeats arrive in time, each causes a step, and no timer is needed.
-        let next_contact = leases.leader.member_contact().unwrap_or_default() + settings.heartbeat;
+        let next_contact = leases.leader.contact_overdue_at(settings.heartbeat);
         let wake = next_contact.max(now + settings.heartbeat / 2);
         Self {
             settings,

@@ -174,6 +174,12 @@ impl LeaseRules {
         acknowledged.max(self.last_append)
     }
 
+    /// Returns the time of a step that only a late heartbeat needs, because each causes one. The
+    /// margin keeps the timer from waking the process, which tokio does up to 64 ms early.
+    pub(crate) fn contact_overdue_at(&self, heartbeat: Duration) -> Instant {
+        self.member_contact().unwrap_or_default() + heartbeat * 5 / 4
+    }
+
     /// Returns the last time at which this process may have helped the cluster support a lease. The
     /// result is in the future while this process holds a lease.
     pub(crate) fn group_contact(&self, now: Instant) -> Instant {

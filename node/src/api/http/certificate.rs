@@ -8,7 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use tokio::task::spawn_blocking;
 use tracing::info;
@@ -19,10 +19,7 @@ use crate::cluster::monitor::Kind;
 use crate::cluster::rpc::access::Tls;
 use crate::host::helper;
 use crate::settings::Settings;
-use crate::timing::next_poll;
-
-/// The interval between checks of the operator's files.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+use crate::timing::{FILE_POLL, next_poll};
 
 /// The file in `key_state_dir` that holds the generated certificate and its private key.
 const FILE: &str = "console.pem";
@@ -45,13 +42,15 @@ impl Web {
             monitor.set(Kind::ConsoleCertificate, update);
             // Save last. The port is already serving by now, so a hung disk only delays the next
             // update.
-            let work = spawn_blocking(move || (source.save(), source));
-            let (saved, back) = work.await.ok()?;
-            source = back;
-            monitor.set(Kind::ConsoleStateUnsaved, saved.err());
+            if !source.is_saved {
+                let work = spawn_blocking(move || (source.save(), source));
+                let (saved, back) = work.await.ok()?;
+                source = back;
+                monitor.set(Kind::ConsoleStateUnsaved, saved.err());
+            }
             tokio::select! {
              _ = renewed => {}
-             () = next_poll(&*self.host.clock(), POLL_INTERVAL) => {}
+             () = next_poll(&*self.host.clock(), FILE_POLL) => {}
             }
         }
     }

@@ -18,6 +18,7 @@ use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tracing::{info, warn};
@@ -25,7 +26,7 @@ use tracing::{info, warn};
 use super::{Atm, RoleMetrics, Vote, codec, voters};
 use crate::cluster::Node;
 use crate::cluster::rpc::channels;
-use crate::timing::millis;
+use crate::timing::{millis, next_poll};
 
 /// The capacity of the queue of received suspicions. Each of up to six peers resends its suspicion
 /// at least every [`RESEND_MAX`].
@@ -109,9 +110,9 @@ impl LeaderMonitor {
                         let suspecting = rules.suspecting(wake.now).into_keys().collect();
                         self.start_election(leader, suspecting).await;
                     }
-                    wake.until.saturating_since(self.node.clock.now())
+                    sleep(wake.until.saturating_since(self.node.clock.now()).min(IDLE))
                 }
-                None => IDLE,
+                None => next_poll(&*self.node.clock, IDLE),
             };
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() { return },
@@ -124,7 +125,7 @@ impl LeaderMonitor {
                     }
                 }
                 Some(_sent) = sending.join_next() => {}
-                () = tokio::time::sleep(wake.min(IDLE)) => {}
+                () = wake => {}
             }
         }
     }
@@ -350,7 +351,7 @@ async fn watch(
                 if clock.now().saturating_since(begun) >= HELD_MIN {
                     flapping = RETRY_MIN;
                 } else {
-                    tokio::time::sleep(flapping).await;
+                    sleep(flapping).await;
                     flapping = (flapping * 2).min(RETRY_MAX);
                 }
                 continue;
@@ -363,7 +364,7 @@ async fn watch(
             // The peer is unreachable or not ready. The heartbeat timeout covers this case.
             Err(_) => {}
         }
-        tokio::time::sleep(pause).await;
+        sleep(pause).await;
         pause = (pause * 2).min(RETRY_MAX);
     }
 }

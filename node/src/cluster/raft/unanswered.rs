@@ -51,8 +51,13 @@ impl HeartbeatPause {
                 continue;
             };
             let since = sent.map_or_else(TypeConfig::now, |sent| sent.max(resumed));
-            TypeConfig::sleep_until(since + timing.detection).await;
             let has_news = |now: &RaftMetrics<TypeConfig>| last_response(me, now) != before;
+            // Each response cancels the timer, which would wake an idle leader.
+            let silent =
+                TypeConfig::timeout_at(since + timing.detection, metrics.wait_until(has_news));
+            if let Ok(Err(_)) = silent.await {
+                return;
+            }
             if has_news(&metrics.borrow_watched()) {
                 continue;
             }

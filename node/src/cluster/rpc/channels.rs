@@ -26,13 +26,12 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// deadline or none, so it needs pings to detect a frozen peer.
 const RELAY_KEEPALIVE: Duration = Duration::from_millis(500);
 
-/// The interval and the timeout of a listener's pings. They only free the connections of clients
-/// that are gone, because each client sends its own.
-const LISTENER_KEEPALIVE: Duration = Duration::from_secs(2);
-
-/// The ping interval and timeout of all other clients. It is long so that idle ATMs sleep, and a
-/// thousand servers cause little load.
+/// The timeout of all other pings, and their interval on a server's connections.
 const KEEPALIVE: Duration = Duration::from_secs(5);
+
+/// The ping interval of a listener, and between ATMs. It is long so that idle ATMs sleep. These
+/// pings only free dead connections, because heartbeats and reports detect failures.
+const IDLE_KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// The size limit of a server report or plan, in bytes. It fits 8192 VIPs, an error message and
 /// 4096 revoked serial numbers.
@@ -157,6 +156,7 @@ impl Channels {
     /// a failure.
     pub(crate) fn to_peer(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
         let endpoint = endpoint(address, CONNECT_TIMEOUT, KEEPALIVE)?;
+        let endpoint = endpoint.http2_keep_alive_interval(IDLE_KEEPALIVE);
         Ok(self.connect(&endpoint, self.source(address), Some(ACK_TIMEOUT)))
     }
 
@@ -235,8 +235,8 @@ pub(crate) fn server() -> Server {
     Server::builder()
         .max_concurrent_streams(CALLS_MAX)
         .tcp_nodelay(true)
-        .http2_keepalive_interval(Some(LISTENER_KEEPALIVE))
-        .http2_keepalive_timeout(Some(LISTENER_KEEPALIVE))
+        .http2_keepalive_interval(Some(IDLE_KEEPALIVE))
+        .http2_keepalive_timeout(Some(KEEPALIVE))
 }
 
 #[cfg(test)]

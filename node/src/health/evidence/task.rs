@@ -77,7 +77,11 @@ async fn follow_state(node: &Node, evidence: &Evidence, methods: watch::Sender<M
 /// Pauses after a pass that began at `begun`.
 async fn rest(node: &Node, begun: Instant) {
     let took = node.clock.now().saturating_since(begun);
-    sleep(PAUSE_MAX.min(took * PAUSE_FACTOR)).await;
+    match took < Duration::from_millis(1) {
+        // A timer would cost more than such a pass.
+        true => tokio::task::yield_now().await,
+        false => sleep(PAUSE_MAX.min(took * PAUSE_FACTOR)).await,
+    }
 }
 
 fn owner(node: &Node, state: &State, Endpoint { address, kind, .. }: Endpoint) -> ProbedOwner {

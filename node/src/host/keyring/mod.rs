@@ -29,11 +29,11 @@ use tracing::info;
 use trust::{KeyError, Keys, Role};
 
 use super::{Host, blocking, helper};
-use crate::timing::next_poll;
+use crate::timing::{FILE_POLL, next_poll, poll_interval};
 use state::{KeyState, Revocation, Revocations};
 use trial::try_keys;
 
-/// The interval between checks of the key file, and between checks for revoked connections.
+/// The interval between saves of a changed key state, and between checks for revoked connections.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that a caller waits for the key state to reach the disk.
@@ -314,21 +314,25 @@ impl Keyring {
         report: impl Fn(Vec<String>),
     ) {
         let poll = async {
-            let mut reported = Vec::new();
+            let (mut reported, mut reads) = (Vec::new(), poll_interval(&*host.clock(), FILE_POLL));
+            let mut of_keys = self.reload(host, &atms()).await.err();
             loop {
-                let of_keys = self.reload(host, &atms()).await.err();
                 let of_state = self.save().await.err().map(|error| {
                     let (name, directory) = (&self.0.name, self.0.state.directory().display());
                     format!("{name} cannot save its key state in {directory}: {error}")
                 });
                 *self.0.error.lock() = of_keys.clone().or_else(|| of_state.clone());
-                let of_keys = of_keys.or_else(|| self.notice());
-                let notices: Vec<String> = of_keys.into_iter().chain(of_state).collect();
+                let notice = of_keys.clone().or_else(|| self.notice());
+                let notices: Vec<String> = notice.into_iter().chain(of_state).collect();
                 if notices != reported {
                     reported.clone_from(&notices);
                     report(notices);
                 }
-                next_poll(&*host.clock(), POLL_INTERVAL).await;
+                tokio::select! {
+                    biased;
+                    _ = reads.tick() => of_keys = self.reload(host, &atms()).await.err(),
+                    () = next_poll(&*host.clock(), POLL_INTERVAL) => {}
+                }
             }
         };
         // Use a separate loop, so that a slow disk or ATM cannot delay closing connections.

@@ -29,6 +29,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// An ATM that accepts the connection but does not respond within this time is treated as down.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The longest pause between the reports of an agent without which its server cannot serve. The
+/// ATMs notice by them that the agent is frozen.
+const REPEAT_EVERY: Duration = Duration::from_secs(1);
+
 /// An event that an ATM connection sends to the agent.
 #[derive(Debug)]
 pub(super) enum AtmEvent {
@@ -168,10 +172,17 @@ fn outgoing(
     names: v1::ServerNames,
 ) -> impl Stream<Item = v1::FollowRequest> {
     stream::unfold((reports, Some(names)), |(mut reports, names)| async move {
-        if names.is_none() {
-            reports.changed().await.ok()?;
-        }
+        let repeats = reports.borrow().decapsulates;
+        let is_new = tokio::select! {
+            biased;
+            () = std::future::ready(()), if names.is_some() => true,
+            changed = reports.changed() => changed.is_ok().then_some(true)?,
+            () = tokio::time::sleep(REPEAT_EVERY), if repeats => false,
+        };
         let mut report = reports.borrow_and_update().clone();
+        // The ATM takes a list of sockets for a fresh one.
+        report.sockets.take_if(|_| !is_new);
+        report.repeats = report.decapsulates;
         report.names = names;
         Some((report, (reports, None)))
     })
@@ -188,6 +199,27 @@ pub(super) fn jittered(time: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_agent_that_decapsulates_repeats_its_report_and_without_the_sockets() {
+        for decapsulates in [true, false] {
+            let (_agent, reports) = watch::channel(v1::FollowRequest {
+                decapsulates,
+                sockets: Some(v1::Sockets::default()),
+                ..Default::default()
+            });
+            let sent = outgoing(reports, v1::ServerNames::default());
+            let sent = sent.take_until(tokio::time::sleep(REPEAT_EVERY * 5 / 2));
+            let sent: Vec<_> = sent
+                .map(|it| (it.repeats, it.sockets.is_some()))
+                .collect()
+                .await;
+            match decapsulates {
+                true => assert_eq!(sent, [(true, true), (true, false), (true, false)]),
+                false => assert_eq!(sent, [(false, true)]),
+            }
+        }
+    }
 
     #[test]
     fn pauses_stay_around_what_was_asked_for() {

@@ -572,6 +572,7 @@ impl AgentTask {
                 })
                 .collect(),
             leaving: false,
+            repeats: false,
             software: env!("CARGO_PKG_VERSION").to_owned(),
             key_stage: self.keyring.saved_stage().0,
             key_error: self.keyring.error().unwrap_or_default(),

@@ -24,9 +24,10 @@ use prost::bytes::Bytes;
 use proto::admin::v1 as admin;
 use proto::server::v1;
 use proto::server::v1::plan_service_server;
-use reports::{AgentReport, InForce, notice, to_status};
+use reports::{AgentReport, InForce, next_report, notice, report_due, to_status};
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
 use trust::{Identity, Stage};
@@ -157,6 +158,7 @@ impl plan_service_server::PlanService for PlanService {
             revoked: servers.revoked.subscribe(),
             stage: servers.stage.subscribe(),
             address: None,
+            report_due: report_due(&first),
             last: AgentReport::new(first, key, servers.clock.now()),
             sent: None,
             sent_services: Vec::new(),
@@ -194,6 +196,7 @@ struct AgentSession {
     /// The server's address, or `None` if the server is not in the current configuration.
     address: Option<IpAddr>,
     last: AgentReport,
+    report_due: Option<Instant>,
     sent: Option<NodePlan>,
     sent_services: Vec<v1::ServiceState>,
     _place: OwnedSemaphorePermit,
@@ -235,11 +238,12 @@ impl AgentSession {
                     self.sent = None;
                     self.versions.mark_changed();
                 }
-                report = self.incoming.message() => match report {
+                report = next_report(&mut self.incoming, self.report_due) => match report {
                     Ok(Some(mut report)) => {
                         if let Some(sockets) = report.sockets.take() {
                             self.pass_on(sockets);
                         }
+                        self.report_due = report_due(&report);
                         let key = self.last.key.take();
                         self.last = AgentReport::new(report, key, self.servers.clock.now());
                         self.record_report();

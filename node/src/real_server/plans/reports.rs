@@ -72,6 +72,26 @@ impl AgentReport {
     }
 }
 
+/// Returns the time at which an agent counts as frozen, if it has promised to repeat its report.
+pub(super) fn report_due(last: &v1::FollowRequest) -> Option<tokio::time::Instant> {
+    const SILENCE_MAX: Duration = Duration::from_secs(4);
+    last.repeats
+        .then(|| tokio::time::Instant::now() + SILENCE_MAX)
+}
+
+pub(super) async fn next_report(
+    incoming: &mut tonic::Streaming<v1::FollowRequest>,
+    due: Option<tokio::time::Instant>,
+) -> Result<Option<v1::FollowRequest>, tonic::Status> {
+    match due {
+        Some(due) => {
+            let report = tokio::time::timeout_at(due, incoming.message()).await;
+            report.map_err(|_| tonic::Status::deadline_exceeded("the agent is silent"))?
+        }
+        None => incoming.message().await,
+    }
+}
+
 /// Truncates a report to bound its memory use, and drops unneeded or invalid fields.
 fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
     let fault = report.client_fault.iter_mut();
