@@ -127,7 +127,8 @@ test-full: ## all parts that have not passed for this tree; PARTS='bugs matrix' 
 
 # Builds the simulator and the daemon with the planted bugs. The daemon is a cargo example, so it
 # never replaces atmd.
-BUILD_PLANTED = cargo build --workspace --bin sim --example atmd-planted --features node/planted,sim/planted
+BUILD_PLANTED = cargo build --workspace --bin sim --example atmd-planted \
+  --features atmd/planted,sim/planted
 
 test-slow: ## the slow tests; takes ONLY
 	@$(INSTALL) rust tests routing vrrp postgresql redis-server haproxy iputils-ping

@@ -23,7 +23,7 @@ pub(crate) fn daemon() -> PathBuf {
         PLANTED,
     ]);
     // Use the same features as `make bugs`, to avoid a full rebuild.
-    cargo.args(["--features", "node/planted,sim/planted"]);
+    cargo.args(["--features", "atmd/planted,sim/planted"]);
     // Match a shell's environment: some libraries are rebuilt when these variables change.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();

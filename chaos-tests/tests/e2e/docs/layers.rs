@@ -14,7 +14,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("checkers", &[]),
     ("everyday", &["checkers", "dataplane-core", "model"]),
     ("bench", &["chaos-tests", "checkers", "trust"]),
-    ("checks", &[]),
+    ("atm-agent", &[]),
     ("atomic-file", &[]),
     ("trust", &["atomic-file"]),
     ("import", &["conf"]),
@@ -45,12 +45,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "node",
+        "atmd",
         &[
             "proto",
             "conf",
             "model",
-            "checks",
+            "atm-agent",
             "failover",
             "atomic-file",
             "trust",
@@ -60,7 +60,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "cli",
+        "atmctl",
         &[
             "proto",
             "conf",
@@ -77,13 +77,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "chaos-tests",
         &[
             "checkers",
-            "cli",
             "everyday",
             "dataplane",
             "dataplane-core",
             "conf",
             "model",
-            "node",
+            "atmd",
             "proto",
             "trust",
         ],
@@ -91,13 +90,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "sim",
         &[
-            "checks",
+            "atm-agent",
             "checkers",
             "dataplane",
             "dataplane-core",
             "conf",
             "model",
-            "node",
+            "atmd",
             "proto",
         ],
     ),
@@ -117,7 +116,7 @@ const FORBIDDEN: [(&str, &[&str]); 5] = [
         &["tokio", "openraft", "tonic", "pnet", "rustix", "rand"],
     ),
     ("dataplane", &["openraft", "tonic"]),
-    ("cli", &["aya", "rtnetlink", "pnet", "openraft"]),
+    ("atmctl", &["aya", "rtnetlink", "pnet", "openraft"]),
 ];
 
 #[test]

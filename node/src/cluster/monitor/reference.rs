@@ -8,7 +8,7 @@ use failover::condition::{Effect, Fall, Kind, Rule};
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conditions.md");
 
 /// The line of the page after which everything is generated.
-const MARK: &str = "<!-- The rest is made by `RENEW=1 cargo test -p node --lib reference`. -->\n";
+const MARK: &str = "<!-- The rest is made by `RENEW=1 cargo test -p atmd --lib reference`. -->\n";
 
 const SECTIONS: [(Effect, &str); 5] = [
     (Effect::Fault, "Faults"),
