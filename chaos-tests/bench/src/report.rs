@@ -16,6 +16,22 @@ pub(crate) const MS: u64 = 1_000_000;
 pub(crate) const BLUE: &str = "#0072B2";
 pub(crate) const ORANGE: &str = "#D55E00";
 
+/// Replaces the text of a page between the lines `<!-- NAME -->` and `<!-- end of NAME -->`.
+pub(crate) fn write_between(page: &Path, name: &str, text: &str) -> io::Result<()> {
+    let (begin, end) = (
+        format!("<!-- {name} -->\n"),
+        format!("<!-- end of {name} -->"),
+    );
+    let old = fs::read_to_string(page)?;
+    let lacks = |line: &str| io::Error::other(format!("{} lacks {line:?}", page.display()));
+    let (head, rest) = old.split_once(&begin).ok_or_else(|| lacks(&begin))?;
+    let (_, tail) = rest.split_once(&end).ok_or_else(|| lacks(&end))?;
+    fs::write(
+        page,
+        [head, &begin, text.trim_end(), "\n", &end, tail].concat(),
+    )
+}
+
 /// Returns the path of the data file `name`, which belongs to `page`.
 pub(crate) fn data_path(page: &Path, name: &str) -> PathBuf {
     page.with_file_name("results").join(name)
@@ -194,4 +210,19 @@ pub(crate) fn tables(rows: &[Summary]) -> String {
     };
     let figures = rows.chunk_by(|one, other| one.figure == other.figure);
     figures.map(format_figure).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_text_between_the_marks_is_replaced() {
+        let page = tempfile::NamedTempFile::new().unwrap();
+        let text = |it| format!("head\n<!-- a -->\n{it}\n<!-- end of a -->\ntail\n");
+        fs::write(&page, text("old")).unwrap();
+        write_between(page.path(), "a", "new\n\n").unwrap();
+        assert!(write_between(page.path(), "b", "other").is_err());
+        assert_eq!(fs::read_to_string(&page).unwrap(), text("new"));
+    }
 }

@@ -3,7 +3,6 @@
 
 mod balancers;
 
-use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::thread;
@@ -18,9 +17,6 @@ use crate::Result;
 use crate::report::{self, SUMMARY_COLUMNS, Samples, Summary};
 use Change::{AddServer, Crash, DrainServer, Rehash, Return};
 use balancers::{Balancers, Kind};
-
-/// The heading of the results in FAILOVER.md.
-const HEADING: &str = "## Behind ECMP\n";
 
 /// The sentence above the table of the routes.
 const ROUTES: &str =
@@ -112,15 +108,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if let Some(path) = &args.write {
         let lines: String = rows.iter().map(Summary::to_csv).collect();
         report::write_data(path, "ecmp.csv", &format!("{SUMMARY_COLUMNS}\n{lines}"))?;
-        let section = include_str!("section.md")
-            .replace("{lost}", format_medians(&run, &results[0]).trim_end())
-            .replace("{routes}", format_medians(ROUTES, &results[1]).trim_end());
-        let page = fs::read_to_string(path)?;
-        let new = match section_of(&page) {
-            "" => format!("{page}\n{section}"),
-            old => page.replace(old, &section),
-        };
-        fs::write(path, new)?;
+        let (lost, routes) = (
+            format_medians(&run, &results[0]),
+            format_medians(ROUTES, &results[1]),
+        );
+        report::write_between(path, "ECMP", &format!("{}\n\n{routes}", lost.trim_end()))?;
     }
     Ok(())
 }
@@ -143,12 +135,6 @@ fn format_medians(caption: &str, rows: &[Summary]) -> String {
         &format!("median | {}", columns.join(" | ")),
         &lines,
     )
-}
-
-/// Returns this module's section of `page`, or an empty string if the section is missing.
-fn section_of(page: &str) -> &str {
-    let section = page.find(HEADING).map_or("", |at| &page[at..]);
-    section.find("\n## ").map_or(section, |end| &section[..end])
 }
 
 /// Opens busy and idle connections, plays `steps`, and returns how many connections broke.
@@ -222,13 +208,6 @@ mod tests {
     use chaos_tests::lab::{ready, skipped};
 
     use super::*;
-
-    #[test]
-    fn the_section_ends_at_the_next_heading() {
-        let page = format!("# Failover\n\n{HEADING}\n### Lost\n\n## Method\n");
-        assert_eq!(section_of(&page), format!("{HEADING}\n### Lost\n"));
-        assert_eq!(section_of("# Failover\n"), "");
-    }
 
     #[test]
     fn the_medians_have_a_column_for_each_contender() {

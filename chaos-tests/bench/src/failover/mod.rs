@@ -33,9 +33,6 @@ static FAULTS: [(&str, &str); 5] = [
     ("partition", "Partition between the routers, then healed"),
 ];
 
-/// The marker lines that enclose the results in FAILOVER.md.
-const RESULTS: (&str, &str) = ("<!-- results -->\n", "<!-- end of results -->");
-
 #[derive(Debug, Serialize, Deserialize)]
 struct Trial {
     contender: String,
@@ -124,10 +121,6 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if let Some(dir) = &args.write {
         let machine = report::machine(&["keepalived", "conntrackd"]);
         let path = dir.join("FAILOVER.md");
-        let page = fs::read_to_string(&path)?;
-        let lacks = || format!("{} lacks the lines {RESULTS:?}", path.display());
-        let (head, rest) = page.split_once(RESULTS.0).ok_or_else(lacks)?;
-        let (_, tail) = rest.split_once(RESULTS.1).ok_or_else(lacks)?;
         report::write_data(
             &path,
             "failover.csv",
@@ -137,7 +130,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let results = format!(
             "Measured on {machine}.\n\n![Outage and split brain, one dot per trial](failover.svg)\n\n{tables}"
         );
-        fs::write(path, [head, RESULTS.0, &results, RESULTS.1, tail].concat())?;
+        report::write_between(&path, "results", &results)?;
         fs::write(dir.join("failover.svg"), chart::draw(&trials))?;
     }
     match failed {

@@ -214,7 +214,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         // Write the results now, so that they are not lost if the run is interrupted.
         if let Some(path) = &args.write {
             report::write_data(path, DATA_FILE, &page.data())?;
-            fs::write(path, page.text())?;
+            report::write_between(path, "results", &page.text())?;
             fs::write(path.with_file_name("performance.svg"), chart::draw(&page))?;
         }
     }

@@ -10,7 +10,7 @@ use clap::ValueEnum;
 
 use super::connections::{
     ADDED_CPU, ATMS_CPU, BY_WRR, CONNECT, HOST_RATE, MACHINE_CPU, ON_ACTIVE, ON_BACKUP,
-    ON_OWN_HOST, RATE, RECORDS, REUSED_RATE, SYN_CPU,
+    ON_OWN_HOST, RATE, RECORDS, SYN_CPU,
 };
 use super::idle::{PAIR_CPU, PAIR_MEMORY};
 use super::ipvs::SYN_RATE;
@@ -18,7 +18,7 @@ use super::log::COMMAND_TIME;
 use super::queries::QUERY_RATE;
 use super::schedulers::LONE_VISIT;
 use super::services::SERVICES_RATE;
-use super::size::{LIST_MEMORY, MEMORY, MOVE_TIME, SCRAPE_TIME};
+use super::size::MEMORY;
 use super::{IS_DEBUG, Part, UPLOAD};
 use crate::report::{SUMMARY_COLUMNS, Samples, Summary, machine, tables};
 use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
@@ -26,20 +26,16 @@ use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
 const LINE_MAX: usize = 100;
 
 /// The figures that the page shows as tables. The data file has all figures.
-const SHOWN: [&str; 13] = [
+const SHOWN: [&str; 9] = [
     RATE,
     QUERY_RATE,
     ADDED_CPU,
     SERVICES_RATE,
-    REUSED_RATE,
     LONE_VISIT,
     COMMAND_TIME,
     PAIR_CPU,
     PAIR_MEMORY,
     MEMORY,
-    SCRAPE_TIME,
-    MOVE_TIME,
-    LIST_MEMORY,
 ];
 
 /// The results of each part.
@@ -81,11 +77,10 @@ impl Page {
         data
     }
 
+    /// Returns the summary and the tables of the page.
     pub(super) fn text(&self) -> String {
         let sections = self.sections(|figure| SHOWN.contains(&figure));
-        include_str!("page.md")
-            .replace("{summary}", &self.summary())
-            .replace("{sections}", sections.trim_end())
+        format!("{}\n\n{sections}", self.summary())
     }
 
     /// Returns a section for each part that has a figure for which `is_shown` holds.
