@@ -322,13 +322,12 @@ impl Leadership {
     }
 }
 
-/// Returns the epoch to propose. If a member may miss its commit and take over via the tie-breaker,
+/// Returns the epoch to propose. If a member may take over via the tie-breaker before it knows of it,
 /// that is one of this ATM's own position (ADR-0031, rule 9).
 fn reserve_epoch(cx: &mut Context<'_>) -> Epoch {
     let members = cx.seen.members;
-    let needs_all = members.len() == 2 && members.iter().all(|it| it.is_voter);
     let (position, count) = match members.iter().position(|it| it.id == cx.settings.me) {
-        Some(at) if !needs_all && cx.seen.link.is_some_and(|link| link.has_peer) => {
+        Some(at) if cx.seen.link.is_some_and(|link| link.has_peer) => {
             (at as u64, members.len() as u64)
         }
         Some(_) | None => (0, 1),

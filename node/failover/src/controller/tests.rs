@@ -422,6 +422,16 @@ fn a_proposal_and_a_takeover_without_a_quorum_never_share_an_epoch() {
     }
 }
 
+/// The other ATM may take over alone just before it acknowledges the proposal.
+#[test]
+fn the_leader_of_a_pair_leaves_the_epochs_of_the_other_atm_alone() {
+    let mut rig = Rig::new();
+    rig.link.has_peer = true;
+    assert_eq!(rig.run("++", None), Ok(1));
+    let others = crate::tie_breaker::next_epoch(Epoch(0), 1, 2);
+    assert_ne!(rig.controller.active().unwrap().0 % 2, others.0 % 2);
+}
+
 #[test]
 fn failed_proposals_use_up_no_epochs() {
     let mut rig = Rig::new();
