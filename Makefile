@@ -24,7 +24,7 @@ GLIBC = 2.28
 TRIPLE = $(or $(TRIPLE_$(ARCH)),$(error ARCH must be amd64 or arm64))
 TRIPLE_amd64 = x86_64-unknown-linux-gnu
 TRIPLE_arm64 = aarch64-unknown-linux-gnu
-RELEASE = $(TARGET)/$(TRIPLE)/dist
+RELEASE = $(TARGET)/$(TRIPLE)/release
 ZIG_DIR = $(abspath $(TARGET))/zigbuild
 ZIG_VERSIONS = cargo-zigbuild==0.24.1 ziglang==0.17.1
 # The tests of the forwarding core write their frames here.
@@ -152,7 +152,7 @@ extra-bench = $(INSTALL) lab bird2 vrrp python && \
 extra-capture = $(INSTALL) tshark && ATM_PCAP_DIR=$(CAPTURES) cargo test $(CRATES) --no-fail-fast --lib && \
   dataplane/core/judge-capture $(CAPTURES)/dataplane-core.pcapng
 # Compares the instructions of each forwarding decision with the counts that RENEW=yes records.
-DECIDE = cargo bench --profile dist -p dataplane-core --features testing --bench decide --
+DECIDE = cargo bench -p dataplane-core --features testing --bench decide --
 extra-instructions = $(INSTALL) valgrind && $(DECIDE) --instructions $(if $(RENEW),--renew)
 # The promises and the forwarding scenarios again: in user space, and on the pnet port.
 SCENARIOS = $(INSTALL) tests && $(call run_tests,--test e2e,promises:: forwarding::)
@@ -281,9 +281,9 @@ fuzz: ## ten minutes for each input format; FUZZ='--seconds 60 bgp' runs less
 # of `make build`, so that it compiles nothing twice.
 DEBUG_BENCH = $(MAKE) build && cargo build --workspace --bin bench --test translate && $(TARGET)/debug/bench
 bench-performance = $(INSTALL) lab clang routing vrrp haproxy ipvsadm guest && \
-  cargo build --profile dist --workspace --bin atmd --bin atmctl --bin bench && \
-  cargo build --profile dist -p faulty-disk && \
-  $(TARGET)/dist/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
+  cargo build --release --workspace --bin atmd --bin atmctl --bin bench && \
+  cargo build --release -p faulty-disk && \
+  $(TARGET)/release/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
 bench-engine = $(DECIDE) $(if $(JSON),--json $(abspath $(JSON)))
 bench-failover = $(INSTALL) lab vrrp && $(DEBUG_BENCH) failover --write docs $(BENCH)
 bench-ecmp = $(INSTALL) lab routing && $(DEBUG_BENCH) ecmp --write docs/FAILOVER.md $(BENCH)
@@ -294,13 +294,13 @@ bench: ## ATM beside nftables, HAProxy and IPVS; or ONLY=engine, failover or ecm
 
 ##@ Packages and generated files
 
-release: ## the optimised programs, for glibc 2.28; takes ARCH
+release: ## the optimised programs, for glibc 2.28; takes ARCH, and LAB=1 adds `lab`
 	@$(INSTALL) rust
 	@$(ZIG_DIR)/bin/pip freeze 2>/dev/null | xargs | grep -qxF '$(ZIG_VERSIONS)' || { \
 	  $(INSTALL) python3-venv && python3 -m venv $(ZIG_DIR) && \
 	  $(ZIG_DIR)/bin/pip install --quiet $(ZIG_VERSIONS); }
-	PATH="$(ZIG_DIR)/bin:$$PATH" cargo zigbuild --profile dist --locked --target $(TRIPLE).$(GLIBC) \
-	  --workspace --bin atmd --bin atmctl --bin atm-agent --bin lab
+	PATH="$(ZIG_DIR)/bin:$$PATH" cargo zigbuild --release --locked --target $(TRIPLE).$(GLIBC) \
+	  -p atmd -p atmctl -p atm-agent $(if $(LAB),-p chaos-tests --bin atmd --bin atmctl --bin atm-agent --bin lab)
 
 deb rpm: release ## the packages, in target/packages; takes ARCH
 	@$(INSTALL) $@-tools $(if $(filter-out $(shell uname -m)-%,$(TRIPLE)),arm64-tools)

@@ -28,11 +28,11 @@ jobs:
       - name: Check that the tag is the version in Cargo.toml
         if: github.ref_type == 'tag'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - run: make deb rpm
+      - run: make deb rpm LAB=1
       - name: Pack the programs for `make demo ATM_PROGRAMS=DIR`
         run: >-
           tar -czf "target/packages/atm-programs_${{ matrix.arch }}.tar.gz"
-          -C target/*-linux-gnu/dist atmd atmctl atm-agent lab
+          -C target/*-linux-gnu/release atmd atmctl atm-agent lab
       - uses: actions/upload-artifact@v4
         with:
           name: packages-${{ matrix.arch }}
