@@ -111,7 +111,7 @@ check-kubernetes: ## format, clippy, the unit tests and the build of atm-kuberne
 ##@ Before a release
 
 # A part is a target, or TARGET:NAME for that target with ONLY=NAME.
-ACCEPTANCE = import clients connections notify console monitoring package setup ansible \
+ACCEPTANCE = import clients connections notify console monitoring package setup cargo ansible \
 	container upgrade systems networks firewalls
 EXTRA = scripts bench capture instructions offload-off pnet
 PARTS = test $(EXTRA:%=test-extra:%) bugs test-slow matrix planned steady test-guest \
@@ -183,6 +183,7 @@ accept-networks = $(INSTALL) python3-venv && { test -x $(AWS_TOOLS)/bin/aws || \
   $(AWS_TOOLS)/bin/pip install -q 'moto[server]' awscli; }; } && \
   $(call accept,ovn-central ovn-host frr hcloud-cli haproxy fail2ban socat iputils-ping,networks)
 accept-setup = $(call accept,machines,setup)
+accept-cargo = $(call accept,machines rust git,cargo)
 accept-firewalls = $(call accept,machines,firewalls)
 accept-ansible = $(call accept,machines ansible-core openssh-client,ansible)
 accept-container = $(call accept,machines podman runc docker-compose,container)
