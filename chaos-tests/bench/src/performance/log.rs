@@ -118,7 +118,8 @@ fn time_call(rig: &Rig, method: &str, body: &str) -> Duration {
     let token = atmctl(rig, "console --token").output().unwrap().stdout;
     let token = String::from_utf8(token).unwrap();
     let header = format!("Authorization: Bearer {}", token.trim());
-    let url = format!("https://127.0.0.1:910/api/v1/{method}");
+    let host = rig.lab().host(&rig.active()).unwrap();
+    let url = format!("https://{}:910/api/v1/{method}", host.address());
     let argv = [
         "curl",
         "-ksS",
@@ -129,7 +130,6 @@ fn time_call(rig: &Rig, method: &str, body: &str) -> Duration {
         body,
         &url,
     ];
-    let host = rig.lab().host(&rig.active()).unwrap();
     let mut command = host.foreground(&argv.map(str::to_owned)).unwrap();
     let begun = Instant::now();
     let done = command.output().unwrap();
