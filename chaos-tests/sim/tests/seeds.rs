@@ -36,6 +36,7 @@ fn a_pair_keeps_its_notes_while_the_atms_serve_alone_in_turn() {
         (hidden, 20),
         (silent, 2),
         (silent, 4),
+        (silent, 23),
         ("split", 1),
     ] {
         let shape = format!("pair,programs=no,scheduler=wrr,pings=no,churn=no,faults={faults}");

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
 use dataplane::LeaseCell;
+use failover::condition::Kind;
 use futures_util::FutureExt;
 use model::ha::ownership::AddressRole;
 use model::lease::Lease;
@@ -172,6 +173,18 @@ impl AtmView {
     pub fn is_alone(&self) -> bool {
         let running = self.running.get();
         running.is_some_and(|it| it.state_machine.read_replicated(|_, _| ()).is_none())
+    }
+
+    /// Returns true while this ATM reports that one of its links loses frames.
+    pub fn reports_loss(&self) -> bool {
+        let node = self.running.get().and_then(|it| it.node.upgrade());
+        node.is_some_and(|it| {
+            !it.local
+                .monitor
+                .conditions()
+                .fitness()
+                .is_free_of(Kind::Loss)
+        })
     }
 
     /// Returns true if a majority keeps the notes of this ATM and has its hashed servers, although

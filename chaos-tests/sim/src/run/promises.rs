@@ -29,6 +29,8 @@ use crate::shape::Method;
 
 /// The time after a fault ends during which the affected ATM may still lose its lease.
 const AFTERMATH_MS: u64 = 1500;
+/// The further time for which it may report that its link loses frames.
+const LOSS_REPORTED_MS: u64 = 5000;
 /// The time in which a requested switchover may happen.
 const SWITCHOVER_MS: u64 = 7000;
 /// The time after the last fault, repair or start within which an ATM must serve.
@@ -362,12 +364,18 @@ impl World<'_> {
         if is_disturbed {
             history.disturbed_until = history.disturbed_until.max(now_ms + AFTERMATH_MS);
         }
+        let has_been_disturbed = now_ms < history.disturbed_until + LOSS_REPORTED_MS;
         let was_since = history.active_since;
         history.active_since = is_active.then_some(was_since.unwrap_or(now_ms));
         let Some(since) = was_since.map(|since| since.max(history.disturbed_until)) else {
             return;
         };
         if !is_pair || now_ms < since {
+            return;
+        }
+        // Short silences look like a lossy link for some seconds, and such an ATM yields (rule 6).
+        let is_lossy = || self.cluster.view(atm).is_some_and(|it| it.reports_loss());
+        if !is_active && has_been_disturbed && is_lossy() {
             return;
         }
         if !is_active {
