@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::net::IpAddr;
 use std::{fs, io};
 
-use model::server::ROUTING_MARK;
+use model::server::{FILTERED_MARK, ROUTING_MARK, ServicePorts};
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::link::{
     InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage,
@@ -17,6 +17,7 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
+use super::mixed_rules::UNBALANCED_MARK;
 use super::{HairpinRoutes, apply, dump};
 use crate::local::probe_path::PROBE_PORTS;
 
@@ -97,7 +98,11 @@ impl Guests {
         if self.needs_mark && !ipv6 {
             return vec![None];
         }
-        self.links.union(&self.routed).cloned().map(Some).collect()
+        self.all_links().cloned().map(Some).collect()
+    }
+
+    pub(super) fn all_links(&self) -> impl Iterator<Item = &String> {
+        self.links.union(&self.routed)
     }
 
     /// Turns early demultiplexing off while this ATM routes other Ethernets, and restores it
@@ -131,8 +136,12 @@ impl Guests {
     }
 
     /// Returns an nftables transaction that replaces the table of `routes`, or `None` if there are
-    /// no guests.
-    pub(super) fn ruleset(&self, routes: HairpinRoutes) -> Option<String> {
+    /// no guests. `mixed` has the balanced ports of floating addresses.
+    pub(super) fn ruleset(
+        &self,
+        routes: HairpinRoutes,
+        mixed: &BTreeMap<IpAddr, ServicePorts>,
+    ) -> Option<String> {
         if self.is_empty() {
             return None;
         }
@@ -149,6 +158,7 @@ impl Guests {
                 IpAddr::V4(_) => ("ip", source.to_string()),
                 IpAddr::V6(_) => ("ip6", format!("[{source}]")),
             };
+            let floating = vips.iter().filter_map(|vip| mixed.get_key_value(vip));
             let vips: Vec<String> = vips.iter().map(IpAddr::to_string).collect();
             let to_vips = format!("{ip} daddr {{ {} }}", vips.join(", "));
             let from_guests = format!("    iifname @guests {to_vips}");
@@ -176,6 +186,18 @@ impl Guests {
                 mark += &format!("{from_all} | {ROUTING_MARK:#x}\n");
                 unmark += &format!("{from_all} & {:#x}\n", !ROUTING_MARK);
             }
+            for (address, ports) in floating {
+                let to_address = format!("    iifname @routed {ip} daddr {address}");
+                let set_mark = "meta mark set meta mark";
+                mark += &format!("{to_address} {set_mark} | {UNBALANCED_MARK:#x}\n");
+                unmark += &format!("{to_address} {set_mark} & {:#x}\n", !UNBALANCED_MARK);
+                for (protocol, ports) in [("tcp", &ports.tcp), ("udp", &ports.udp)] {
+                    if !ports.is_empty() {
+                        let to_ports = format!("{to_address} {protocol} dport {{ {ports} }}");
+                        mark += &format!("{to_ports} {set_mark} & {:#x}\n", !FILTERED_MARK);
+                    }
+                }
+            }
             untrack += &format!(
                 "    iif != lo {ip} saddr {source} {to_vips} meta l4proto {{ tcp, udp }} \
                  th sport <= {last_port} notrack\n"
@@ -188,7 +210,7 @@ impl Guests {
             HairpinRoutes::Engine => {
                 chains.insert_str(0, MASQUERADED);
                 chains += &chain("translated", "filter hook postrouting priority 110", &learn);
-                if self.needs_mark {
+                if !mark.is_empty() {
                     chains += &chain("select", "filter hook prerouting priority 1000", &mark);
                     chains += &chain("routed", "filter hook forward priority -1000", &unmark);
                     chains += &chain("local", "filter hook input priority -1000", &unmark);
@@ -203,7 +225,7 @@ impl Guests {
         }
         let table = routes.nft_table();
         let guests = set("guests", self.links.iter());
-        let all = set("routed", self.links.union(&self.routed));
+        let all = set("routed", self.all_links());
         Some(format!(
             "table {table} {{}}\ndelete table {table}\ntable {table} {{\n{guests}{all}{chains}}}\n"
         ))

@@ -25,7 +25,7 @@ use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 use super::change::unless;
 use super::guests::Guests;
 use super::message::RouteAttributes;
-use super::mixed_rules::{MixedRule, TO_ENGINE, TO_NETWORK};
+use super::mixed_rules::{GuestRule, MixedRule, TO_ENGINE, TO_NETWORK};
 use super::screen_routes::DEVICE_GROUP;
 use super::{Link, Network, apply, dump, family, routes, routes_in};
 use crate::local::hairpin_tun;
@@ -85,6 +85,8 @@ enum PolicyRule {
     Mixed(MixedRule),
     /// A rule for guest packets. Matches the given link, or `ROUTING_MARK` if that is `None`.
     Guests(HairpinRoutes, Option<String>),
+    /// A rule for guest packets to a floating address with services.
+    MixedGuests(GuestRule),
     /// The rule for the table `local`.
     Local,
 }
@@ -148,16 +150,15 @@ impl HairpinRoutes {
                 },
             })
         };
-        // Skip the floating addresses that this host owns, because it reaches them locally.
-        let is_held = |vip: &IpAddr| network.floating.iter().any(|held| held.address == *vip);
-        let vips = vips.iter().filter(|vip| !is_held(vip));
-        let vip_routes: BTreeSet<VipRoute> = vips.filter_map(|vip| route(self, vip)).collect();
-        let mixed_routes = [Self::Engine, Self::Network]
+        let mut vip_routes = BTreeSet::from_iter(vips.iter().filter_map(|vip| route(self, vip)));
+        let mixed_routes: [BTreeSet<VipRoute>; 2] = [Self::Engine, Self::Network]
             .map(|towards| mixed.keys().filter_map(|vip| route(towards, vip)).collect());
-        let sources = vip_routes.iter().map(|route| (route.vip, route.source));
-        let guests = Guests::find(self, interfaces, sources)?;
+        let sources = vip_routes.union(&mixed_routes[1]);
+        let guests = Guests::find(self, interfaces, sources.map(|it| (it.vip, it.source)))?;
+        // Skip the floating addresses that this host owns, because it reaches them locally.
+        vip_routes.retain(|it| network.floating.iter().all(|held| held.address != it.vip));
         self.update_routes(&vip_routes, &guests, mixed, &mixed_routes, written)?;
-        Ok(guests.ruleset(self))
+        Ok(guests.ruleset(self, mixed))
     }
 
     /// Removes all routes and rules that [`keep`](Self::keep) installed, even in another process.
@@ -227,8 +228,9 @@ impl HairpinRoutes {
         // several identical rules. Add the new rules, which end with the `local` rule, before
         // deleting the old ones, so that a `local` rule always exists.
         for step in wanted {
-            let is_hiding = step == PolicyRule::Local && hides_screen_routes(local);
+            let may_hide = step != PolicyRule::Local || hides_screen_routes(local);
             let mut message = step.message(ipv6, *priority);
+            let is_hiding = may_hide && table_of(&message) == LOCAL_TABLE;
             message
                 .attributes
                 .extend(is_hiding.then_some(HIDE_SCREEN_ROUTES));
@@ -255,7 +257,10 @@ impl HairpinRoutes {
     ) -> Vec<PolicyRule> {
         let standing = found.iter().filter_map(|step| match step {
             PolicyRule::Ours(hairpin_routes, _) => Some(*hairpin_routes),
-            PolicyRule::Mixed(_) | PolicyRule::Guests(..) | PolicyRule::Local => None,
+            PolicyRule::Mixed(_)
+            | PolicyRule::Guests(..)
+            | PolicyRule::MixedGuests(_)
+            | PolicyRule::Local => None,
         });
         let mut hairpin_routes: BTreeSet<Self> = standing.collect();
         hairpin_routes.remove(&self);
@@ -268,7 +273,10 @@ impl HairpinRoutes {
         });
         let standing = found.iter().filter_map(|step| match step {
             PolicyRule::Guests(routes, link) => (*routes != self).then(|| (*routes, link.clone())),
-            PolicyRule::Ours(..) | PolicyRule::Mixed(_) | PolicyRule::Local => None,
+            PolicyRule::Ours(..)
+            | PolicyRule::Mixed(_)
+            | PolicyRule::MixedGuests(_)
+            | PolicyRule::Local => None,
         });
         let mut for_guests: BTreeSet<_> = standing.collect();
         if guests.use_version(ipv6) {
@@ -278,15 +286,24 @@ impl HairpinRoutes {
         let for_guests = for_guests.into_iter();
         let for_guests = for_guests.map(|(routes, link)| PolicyRule::Guests(routes, link));
         let mixed: Vec<PolicyRule> = match self {
-            Self::Engine => mixed.into_iter().map(PolicyRule::Mixed).collect(),
+            Self::Engine => {
+                let has_guests = !mixed.is_empty() && guests.use_version(ipv6);
+                let for_guests = has_guests.then(|| GuestRule::all(guests.all_links()));
+                let for_guests = for_guests
+                    .into_iter()
+                    .flatten()
+                    .map(PolicyRule::MixedGuests);
+                let own = mixed.into_iter().map(PolicyRule::Mixed);
+                own.chain(for_guests).collect()
+            }
             Self::Network => {
-                let standing = found
-                    .iter()
-                    .filter(|step| matches!(step, PolicyRule::Mixed(_)));
+                let standing = found.iter().filter(|step| {
+                    matches!(step, PolicyRule::Mixed(_) | PolicyRule::MixedGuests(_))
+                });
                 standing.cloned().collect()
             }
         };
-        let all = ours.chain(mixed).chain(for_guests);
+        let all = ours.chain(for_guests).chain(mixed);
         all.chain([PolicyRule::Local]).collect()
     }
 
@@ -516,7 +533,10 @@ impl PolicyRule {
             Some(routes) if link.as_deref() == Some("lo") => Self::Ours(routes, protocol),
             Some(routes) => Self::Guests(routes, link),
             None if table == LOCAL_TABLE && for_all => Self::Local,
-            None => Self::Mixed(MixedRule::from_message(rule, table)?),
+            None => match GuestRule::from_message(rule, table, link.as_deref()) {
+                Some(rule) => Self::MixedGuests(rule),
+                None => Self::Mixed(MixedRule::from_message(rule, table)?),
+            },
         };
         Some((priority, step))
     }
@@ -537,6 +557,7 @@ impl PolicyRule {
                 rule.write(&mut message);
                 rule.table
             }
+            Self::MixedGuests(rule) => rule.write(&mut message),
             Self::Ours(hairpin_routes, protocol) => {
                 let from_here = RuleAttribute::Iifname("lo".to_owned());
                 message.attributes.push(from_here);

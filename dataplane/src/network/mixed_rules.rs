@@ -1,10 +1,10 @@
-//! Policy rules that let a host reach the load-balanced ports of a floating address, even while
-//! that address is assigned to the host itself (ADR-0030).
+//! Policy rules that let a host and its guests reach the load-balanced ports of a floating address,
+//! even while that address is assigned to the host itself (ADR-0030).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use model::server::ServicePorts;
+use model::server::{FILTERED_MARK, ROUTING_MARK, ServicePorts};
 use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage, RulePortRange};
 
@@ -19,6 +19,63 @@ pub(super) const TO_NETWORK: u32 = 7414;
 /// lookup. For ports beyond the limit, the active host's own connections go to its local programs
 /// instead of being load-balanced.
 const RANGES_MAX: usize = 128;
+
+/// The mark of a guest's packet for a port that is not balanced. The others have `ROUTING_MARK`.
+pub(super) const UNBALANCED_MARK: u32 = ROUTING_MARK | FILTERED_MARK;
+
+/// A rule for the packets that guests send to any of these addresses.
+///
+/// Marks stand for the ports. A rule with ports that is not for `lo` would make the kernel give a
+/// protocol to every reverse path lookup, and the other rules rely on it having none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum GuestRule {
+    Unbalanced,
+    Balanced,
+    /// Whatever else comes from this link goes to the network. So does the reverse path of a reply.
+    Other(String),
+}
+
+impl GuestRule {
+    /// Returns the rules for guests on these links, in order.
+    pub(super) fn all<'a>(links: impl Iterator<Item = &'a String>) -> Vec<Self> {
+        let marked = [Self::Unbalanced, Self::Balanced].into_iter();
+        marked.chain(links.cloned().map(Self::Other)).collect()
+    }
+
+    /// Parses a rule that points to `table`, and matches `link` if that is given.
+    pub(super) fn from_message(
+        message: &RuleMessage,
+        table: u32,
+        link: Option<&str>,
+    ) -> Option<Self> {
+        let is_unbalanced = message
+            .attributes
+            .contains(&RuleAttribute::FwMark(UNBALANCED_MARK));
+        match (table, link) {
+            (LOCAL_TABLE, None) if is_unbalanced => Some(Self::Unbalanced),
+            (TO_ENGINE, None) => Some(Self::Balanced),
+            (TO_NETWORK, Some(link)) if link != "lo" => Some(Self::Other(link.to_owned())),
+            _ => None,
+        }
+    }
+
+    /// Adds the rule's conditions to a message, and returns its table.
+    pub(super) fn write(self, message: &mut RuleMessage) -> u32 {
+        let marked = |mark| {
+            vec![
+                RuleAttribute::FwMark(mark),
+                RuleAttribute::FwMask(UNBALANCED_MARK),
+            ]
+        };
+        let (conditions, table) = match self {
+            Self::Unbalanced => (marked(UNBALANCED_MARK), LOCAL_TABLE),
+            Self::Balanced => (marked(ROUTING_MARK), TO_ENGINE),
+            Self::Other(link) => (vec![RuleAttribute::Iifname(link)], TO_NETWORK),
+        };
+        message.attributes.extend(conditions);
+        table
+    }
+}
 
 /// A rule for the packets that this host sends to one floating address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use chaos_tests::lab::LINES_PORT;
+use chaos_tests::cluster::OPEN_MAX;
+use chaos_tests::lab::{LINES_PORT, connector, in_namespace};
+use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::get;
 use checkers::Checker;
 use dataplane_bpf::Lasting;
 
-use crate::common::{assert_success, lacks_decapsulation, retry, wait};
-use crate::fixture::{HTTP_PORT, Spec, TestCluster, start};
+use crate::common::{assert_success, ensure, lacks_decapsulation, lacks_ipv6, retry, wait};
+use crate::fixture::{Container, HTTP_PORT, Spec, TestCluster, start};
 
 const ADDRESSES: [&str; 2] = ["10.1.0.100", "fd00:10:1::100"];
 
@@ -43,12 +45,16 @@ fn held_by(cluster: &TestCluster, host: &str) -> usize {
 
 /// Waits until the web server of the active ATM answers `from` at both addresses.
 fn wait_until_served(cluster: &TestCluster, from: &str) -> String {
+    wait_until_served_in(cluster, cluster.host(from).namespace())
+}
+
+fn wait_until_served_in(cluster: &TestCluster, namespace: &str) -> String {
     retry("the active host's web server", || {
         let (active, _) = cluster.active();
         for address in ADDRESSES {
             let to = SocketAddr::new(address.parse().unwrap(), HTTP_PORT);
             let open = || TcpStream::connect_timeout(&to, Duration::from_secs(1));
-            let opened = cluster.inside(from, open);
+            let opened = in_namespace(namespace, open).unwrap();
             let response = opened.and_then(|stream| get(&stream, "/name"));
             let server = response.map_err(|error| format!("{to}: {error}"))?.server;
             if server != active {
@@ -131,19 +137,24 @@ fn what_a_program_or_a_crash_takes_or_leaves_is_put_right() {
     wait_until_served(&cluster, "client");
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others() {
-    if lacks_decapsulation() {
-        return;
-    }
+/// Returns a configuration in which atm1, atm2 and a third host share one port of the addresses.
+fn with_a_balanced_port() -> String {
     let mut pool = format!("Services\n Service lines tcp:{LINES_PORT} connect\nEndServices\n");
     pool += "Servers\n Server a 10.1.0.1 tunnel\n Server b 10.1.0.2 tunnel\n \
              Server c 10.1.0.13 tunnel\nEndServers\nServerPool pool fall=1\n AddServer a lines/1\n \
              AddServer b lines/1\n AddServer c lines/1\n CheckPortFrequency 1\n \
              CheckPortTimeout 10\n CheckServerFrequency 30\n CheckServerTimeout 10\n\
              EndServerPool\n";
-    let cluster = start!(Spec::file(configuration(&pool, " AddServerPool pool\n")).http());
+    configuration(&pool, " AddServerPool pool\n")
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others() {
+    if lacks_decapsulation() {
+        return;
+    }
+    let cluster = start!(Spec::file(with_a_balanced_port()).http());
     // A backup replies from the address as a server, which the observer takes for an owner.
     cluster.waive(Checker::SingleOwner);
     let mut clients = Vec::new();
@@ -175,5 +186,49 @@ fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others
         for client in &clients {
             cluster.wait_for_flow(client);
         }
+    }
+}
+
+#[test]
+fn containers_reach_the_servers_at_a_balanced_port_and_the_owner_at_the_others() {
+    if lacks_decapsulation() || lacks_ipv6() {
+        return;
+    }
+    let cluster = start!(Spec::file(with_a_balanced_port()).http());
+    cluster.waive(Checker::SingleOwner);
+    // atm3 is no server. With a filter chain, its `local` table has a route for the screen.
+    let filter = "table inet own { chain input { type filter hook input priority 0; }; }";
+    cluster.exec("atm3", &["nft", filter]);
+    let containers = ["atm1", "atm3"].map(|atm| Container::start(&cluster.host(atm)));
+    // A server is the last choice for its own host, so the container of atm1 has only two.
+    let open_balanced = |namespace: &str, address: &str| {
+        let to = SocketAddr::new(address.parse().unwrap(), LINES_PORT);
+        retry("connections to several servers", || {
+            let options = Options::new(6, Duration::from_millis(50));
+            let client = Client::open(options, connector(namespace, to, OPEN_MAX)).unwrap();
+            let is_open = client.wait_open(Duration::from_secs(3));
+            let seen = client.snapshot();
+            ensure(
+                is_open && seen.servers.len() >= 2,
+                format!("{to}: {seen:?}"),
+            )
+            .map(|()| client)
+        })
+    };
+    let mut clients = Vec::new();
+    for host in ["atm1", "atm2", "atm3"] {
+        cluster.switchover(host);
+        wait_until_only_the_active_holds(&cluster, 2);
+        wait_until_served(&cluster, "atm3");
+        for namespace in containers.iter().map(Container::namespace) {
+            clients.extend(ADDRESSES.map(|it| open_balanced(namespace, it)));
+            wait_until_served_in(&cluster, namespace);
+        }
+        for client in &clients {
+            cluster.wait_for_flow(client);
+        }
+    }
+    for client in clients {
+        cluster.assert_survived(client);
     }
 }
