@@ -37,4 +37,4 @@ pub use host::{
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, FirewallMode, Settings, SettingsError};
 pub use telemetry::init as init_telemetry;
-pub use timing::LogLimits;
+pub use timing::{LogLimits, next_second};

@@ -125,6 +125,6 @@ async fn show_role(describe: impl Fn() -> String) {
         if role != shown && sd_notify::notify(&[NotifyState::Status(&role)]).is_ok() {
             shown = role;
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        node::next_second().await;
     }
 }

@@ -1,11 +1,12 @@
 //! Derives the Raft and lease timeouts from HeartBeatDelay and MaxLostHeartbeats.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use conf::AtmPool;
-use dataplane::Clock;
+use dataplane::{Clock, SystemClock};
 use model::Instant;
-use tokio::time::{Interval, MissedTickBehavior, Sleep, interval_at, sleep};
+use tokio::time::{Sleep, sleep, sleep_until};
 
 /// The cap on the grace period for a late heartbeat. A backup waits MaxLostHeartbeats x
 /// HeartBeatDelay, plus a fifth of a heartbeat up to this cap, before it suspects the leader.
@@ -23,28 +24,70 @@ pub(crate) const TICK: Duration = Duration::from_millis(500);
 /// The period of the polls that read a file. Each needs a blocking thread, and so several wakeups.
 pub(crate) const FILE_POLL: Duration = Duration::from_secs(5);
 
+/// The width of a slot in the second level of tokio's timer wheel. The runtime wakes at the start
+/// of a timer's slot, and again at its deadline unless that is the same time.
+const SLOT: Duration = Duration::from_millis(64);
+
+/// The time from which the daemon's runtime counts its slots. A simulation has none.
+pub(crate) static RUNTIME_START: OnceLock<tokio::time::Instant> = OnceLock::new();
+
 /// Sleeps until `clock` reaches the next multiple of `period`, so that all polls whose periods
-/// divide each other share one wakeup. The sleep takes between 1/4 and 5/4 of the period.
+/// divide each other share one wakeup. The sleep takes between 1/4 and 5/4 of the period, and up to
+/// a [`SLOT`] more.
 pub(crate) fn next_poll(clock: &dyn Clock, period: Duration) -> Sleep {
-    sleep(until_multiple(clock.now(), period))
+    sleep_until(poll_interval(clock, period).wakeup())
+}
+
+/// Sleeps for about a second, and wakes with the daemon's polls.
+pub fn next_second() -> Sleep {
+    next_poll(&SystemClock, Duration::from_secs(1))
 }
 
 /// Returns an interval whose ticks share their wakeups with [`next_poll`]. Unlike that sleep, it is
-/// not postponed by the other branches of a `select!`. Missed ticks are skipped.
-pub(crate) fn poll_interval(clock: &dyn Clock, period: Duration) -> Interval {
-    let first = tokio::time::Instant::now() + until_multiple(clock.now(), period);
-    let mut interval = interval_at(first, period);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    interval
+/// not postponed by the other branches of a `select!`.
+pub(crate) fn poll_interval(clock: &dyn Clock, period: Duration) -> PollInterval {
+    let due = tokio::time::Instant::now() + until_multiple(clock.now(), period);
+    PollInterval { due, period }
 }
 
-/// Shortens a pause of two ticks or more, so that it ends with one of the polls.
-pub(crate) fn end_at_tick(clock: &dyn Clock, pause: Duration) -> Duration {
-    let past = u128::from((clock.now() + pause).as_nanos()) % TICK.as_nanos();
-    match pause >= 2 * TICK {
-        true => pause.saturating_sub(Duration::from_nanos_u128(past)),
-        false => pause,
+pub(crate) struct PollInterval {
+    due: tokio::time::Instant,
+    period: Duration,
+}
+
+impl PollInterval {
+    /// Waits for the next tick. Missed ticks are skipped. Cancelling the wait loses no tick.
+    pub(crate) async fn tick(&mut self) {
+        sleep_until(self.wakeup()).await;
+        let missed = self.due.elapsed().as_nanos() / self.period.as_nanos();
+        self.due += Duration::from_nanos_u128((missed + 1) * self.period.as_nanos());
     }
+
+    fn wakeup(&self) -> tokio::time::Instant {
+        match self.period >= TICK {
+            true => at_slot(self.due),
+            false => self.due,
+        }
+    }
+}
+
+/// Changes a pause of two ticks or more, so that it ends with an earlier poll.
+pub(crate) fn end_at_tick(clock: &dyn Clock, pause: Duration) -> Duration {
+    if pause < 2 * TICK {
+        return pause;
+    }
+    let past = u128::from((clock.now() + pause).as_nanos()) % TICK.as_nanos();
+    let now = tokio::time::Instant::now();
+    let end = at_slot(now + pause.saturating_sub(Duration::from_nanos_u128(past)));
+    (end - now).min(pause)
+}
+
+/// Postpones `deadline` to the start of a [`SLOT`].
+fn at_slot(deadline: tokio::time::Instant) -> tokio::time::Instant {
+    RUNTIME_START.get().map_or(deadline, |start| {
+        let offset = (deadline - *start).as_nanos();
+        *start + Duration::from_nanos_u128(offset.next_multiple_of(SLOT.as_nanos()))
+    })
 }
 
 fn until_multiple(now: Instant, period: Duration) -> Duration {
@@ -185,6 +228,20 @@ mod tests {
                 ms(end)
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_interval_skips_missed_ticks_and_keeps_its_phase() {
+        let (begun, period) = (tokio::time::Instant::now(), Duration::from_millis(100));
+        let due = begun + period;
+        let mut interval = PollInterval { due, period };
+        let mut ticks = Vec::new();
+        for pause in [0, 30, 350, 0] {
+            sleep(Duration::from_millis(pause)).await;
+            interval.tick().await;
+            ticks.push(begun.elapsed().as_millis());
+        }
+        assert_eq!(ticks, [100, 200, 550, 600]);
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod tests;
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 pub use hearing::Hearing;
@@ -29,6 +30,9 @@ use crate::lease::{LeaseRules, lease_wait};
 
 /// The interval between tie-breaker requests while no lease or takeover depends on them.
 pub const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An idle request may be this much early or late, so that the wakeup of a heartbeat sends it.
+const IDLE_SLACK: Duration = Duration::from_millis(100);
 
 /// The time for which a beacon stays valid. This allows for one lost beacon.
 pub const BEACON_VALIDITY: Duration = Duration::from_millis(2500);
@@ -513,7 +517,7 @@ impl TieBreakerRules {
     }
 
     fn next_request(&mut self, lease: &LeaseRules, now: Instant) -> Option<Request> {
-        if self.request_due(lease, now)? > now {
+        if *self.request_due(lease, now)?.start() > now {
             return None;
         }
         let contact = lease.member_contact();
@@ -628,7 +632,7 @@ impl TieBreakerRules {
     }
 
     /// Returns when the next request is due, or `None` if there is no tie-breaker.
-    fn request_due(&self, lease: &LeaseRules, now: Instant) -> Option<Instant> {
+    fn request_due(&self, lease: &LeaseRules, now: Instant) -> Option<RangeInclusive<Instant>> {
         self.seen.tie_breaker?;
         let is_recent = |at: Instant| now < at + self.wait();
         let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
@@ -655,14 +659,16 @@ impl TieBreakerRules {
         } else if is_needed {
             self.slow_interval()
         } else {
-            IDLE_INTERVAL
+            let earliest = self.requests.due(IDLE_INTERVAL.saturating_sub(IDLE_SLACK));
+            return Some(earliest..=earliest + 2 * IDLE_SLACK);
         };
-        Some(self.requests.due(interval))
+        let due = self.requests.due(interval);
+        Some(due..=due)
     }
 
     fn wake(&self, lease: &LeaseRules, now: Instant) -> Instant {
         let deadlines = [
-            self.request_due(lease, now),
+            self.request_due(lease, now).map(|it| *it.end()),
             Some(self.renewals_due(lease, now)),
             Some(self.last_heard(lease, now) + self.silence()),
             Some(self.quiet_until(lease, now)),

@@ -37,6 +37,7 @@ pub fn runtime(settings: &Settings) -> io::Result<Runtime> {
         Some(_) => available_parallelism().map_or(2, NonZeroUsize::get).max(2),
         None => 1,
     };
+    crate::timing::RUNTIME_START.get_or_init(tokio::time::Instant::now);
     Builder::new_multi_thread()
         .worker_threads(workers)
         .enable_all()

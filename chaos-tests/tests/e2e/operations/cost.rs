@@ -92,8 +92,8 @@ fn a_log_entry_stays_within_its_budget() {
 
 /// The limits for a second on each machine of an idle pair.
 const IDLE_BUDGETS: [(&str, f64); 3] = [
-    ("wakeups", 44.0),
-    ("packets", 20.0),
+    ("wakeups", 36.0),
+    ("packets", 18.0),
     ("new connections", 0.1),
 ];
 

@@ -359,7 +359,11 @@ impl LocalNode {
             is_registered |= self.is_registered();
             if surveyed.elapsed() >= SILENCE {
                 let mut foreign = Vec::new();
-                if raft.is_leader() {
+                let known = self.peer_table.statuses();
+                // The peer table has the same replies, but only those of this cluster's members.
+                let is_whole = known.len() == peers.now().len()
+                    && !known.iter().any(|reply| self.is_removed(member, reply));
+                if raft.is_leader() && !is_whole {
                     // The request also confirms to a moved ATM that the cluster expects it at its
                     // new address. A leader that was cut off may have been removed by force.
                     let replies = peers.hello(self, HelloPurpose::Query).await;
@@ -367,7 +371,7 @@ impl LocalNode {
                         return BootstrapError::Left;
                     }
                     foreign = find_other_groups(member, replies);
-                } else if !is_registered {
+                } else if !raft.is_leader() && !is_registered {
                     self.ask_unknown_atms(member, peers, unknown).await;
                 }
                 self.monitor.observe(Kind::ForeignMember, foreign);
