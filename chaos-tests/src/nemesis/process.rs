@@ -1,13 +1,14 @@
 //! Process faults: killing, pausing and restarting daemons.
 
 use std::time::Duration;
+use std::{fs, io};
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterError, wait_until};
-use crate::lab::{ATMD, Condition, Lab, LabError, Signal, VRRPD};
+use crate::lab::{ATMD, Condition, Identity, Lab, LabError, Signal, VRRPD};
 
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::schedule::FaultId;
@@ -24,7 +25,7 @@ const END_MAX: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ProcessFault {
-    /// Sends SIGKILL. Healing restarts the daemon.
+    /// Sends SIGKILL. Healing restarts `atmd`, whereas keepalived restarts its child by itself.
     Kill,
     /// Sends SIGTERM, which lets the daemon switch over first. Healing restarts it.
     Terminate,
@@ -55,10 +56,12 @@ impl Inject for ProcessFault {
         let nemesis = injection.nemesis;
         let (hosts, id) = (injection.hosts(0), injection.id);
         match self {
-            Self::Kill => hosts.iter().try_for_each(|host| {
-                let daemon = daemon_of(nemesis.lab(), host);
-                take_down(nemesis, host, daemon, id, Signal::KILL, undo)
-            }),
+            Self::Kill => hosts
+                .iter()
+                .try_for_each(|host| match daemon_of(nemesis.lab(), host) {
+                    ATMD => take_down(nemesis, host, ATMD, id, Signal::KILL, undo),
+                    _ => Ok(kill_vrrp_child(nemesis.lab(), host)?),
+                }),
             Self::Terminate => hosts
                 .iter()
                 .try_for_each(|host| take_down(nemesis, host, ATMD, id, Signal::TERM, undo)),
@@ -129,6 +132,22 @@ fn signal_daemon(lab: &Lab, host: &str, signal: Signal) -> Result<(), LabError> 
         process.signal(signal);
     }
     Ok(())
+}
+
+/// Kills the process that speaks VRRP. Its parent restarts it, and Debian's unit adds nothing.
+fn kill_vrrp_child(lab: &Lab, host: &str) -> Result<(), LabError> {
+    let parent = lab.require_alive(host, VRRPD)?;
+    let name = |it: &Identity| fs::read(format!("/proc/{}/comm", it.pid)).ok();
+    let mut children = lab.processes_of(host)?;
+    children.retain(|it| it.pid != parent.pid && name(it) == name(&parent));
+    match children.iter().filter(|it| it.signal(Signal::KILL)).count() {
+        0 => Err(
+            LabError::io(format!("kill the child of {VRRPD} on {host}"))(
+                io::ErrorKind::NotFound.into(),
+            ),
+        ),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the key that tracks which faults are keeping `process` on `host` down.

@@ -78,9 +78,11 @@ pub(super) enum Sequel {
 /// All faults, in the order of the matrix.
 pub static FAULTS: &[FaultKind] = &[
     kind("crash", "the host loses power", |_| Fault::CRASH).isolating(),
-    kind("kill", "the daemon gets SIGKILL, and stays dead", |_| {
-        Fault::KILL
-    }),
+    kind(
+        "kill",
+        "SIGKILL: atmd stays dead, keepalived restarts its child",
+        |_| Fault::KILL,
+    ),
     kind("stop", "the daemon gets SIGSTOP", |_| Fault::STOP),
     kind("link-down", "all links lose their carrier", |_| {
         Fault::LINK_DOWN

@@ -28,7 +28,7 @@ use contender::{CONTENDERS, Contender, Software};
 static FAULTS: [(&str, &str); 5] = [
     ("crash", "Host crash (silent cut + kill -9)"),
     ("link-down", "Link down"),
-    ("kill", "Kill -9 of the router's processes"),
+    ("kill", "Kill -9 of atmd, or of keepalived's VRRP process"),
     ("stop", "SIGSTOP, then SIGCONT"),
     ("partition", "Partition between the routers, then healed"),
 ];
@@ -241,11 +241,16 @@ mod tests {
 
     #[test]
     #[ignore = "slow: make test-full"]
-    fn killing_keepalived_causes_a_split_brain() {
+    fn a_pause_of_keepalived_causes_a_split_brain_and_a_kill_no_lasting_one() {
         if tool_path("keepalived").is_none() {
             skipped("keepalived is not installed");
         } else if ready() {
             let trial = run_trial("keepalived-100ms", "kill");
+            assert!(
+                trial.has_recovered && !trial.split_brain_to_the_end,
+                "{trial:?}"
+            );
+            let trial = run_trial("keepalived-100ms", "stop");
             assert!(
                 trial.split_brain_ns.is_some() && trial.split_brain_to_the_end,
                 "{trial:?}"
