@@ -1,5 +1,6 @@
 //! Counts the messages, writes and records of a healthy cluster.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -116,11 +117,20 @@ fn an_idle_witness_wakes_no_more_often_than_an_atm_of_a_pair() {
 }
 
 fn assert_idle<const N: usize>(processes: &[PathBuf], budgets: [(&str, f64); N]) {
+    // A round lasts for one cycle of the takeover check, so that none can miss its requests.
+    const ROUND_SECONDS: usize = 13;
+    let sample = || {
+        thread::sleep(Duration::from_secs(1));
+        (
+            Instant::now(),
+            budgets.map(|(name, _)| kernel_count(processes, name)),
+        )
+    };
+    let mut samples = VecDeque::from_iter((0..ROUND_SECONDS).map(|_| sample()));
     retry("a round within the budget", || {
-        let count = || budgets.map(|(name, _)| kernel_count(processes, name));
-        let (began, before) = (Instant::now(), count());
-        thread::sleep(Duration::from_secs(10));
-        let (after, seconds) = (count(), began.elapsed().as_secs_f64());
+        let ((began, before), (ended, after)) = (samples.pop_front().unwrap(), sample());
+        samples.push_back((ended, after));
+        let seconds = (ended - began).as_secs_f64();
         let mut budgets = budgets.into_iter().enumerate();
         budgets.try_for_each(|(at, (name, budget))| {
             let each = (after[at] - before[at]) / seconds / processes.len() as f64;
