@@ -112,6 +112,12 @@ class RunTests(Scratch):
             self.assertEqual(self.take_started(), ["slow"])
             self.assertIn("no test matches typo", self.finish(self.run_tests(*runner, "typo"), 1))
 
+    def test_the_end_of_the_output_says_why_a_test_failed(self):
+        self.write_tests(good="", bad="false")
+        for runner in [], ["--cargo-test"]:
+            end = self.finish(self.run_tests(*runner), 1).splitlines()[-3]
+            self.assertRegex(end, r"^panic: tests::bad at src/lib.rs:\d+:\d+: assertion failed")
+
     def test_a_failed_build_fails_the_run(self):
         self.write_tests(fn="")
         self.assertIn("could not compile", self.finish(self.run_tests(), 1))
