@@ -174,6 +174,15 @@ fn late_records_of_an_earlier_lease_move_no_connection() {
     summaries("run --seed 38");
 }
 
+/// A server is removed and its address moves, while the next owner's queue holds a copy of a SYN.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_queued_copy_of_a_syn_moves_no_connection() {
+    for seed in [403, 547, 630] {
+        summaries(&format!("run --seed {seed}"));
+    }
+}
+
 /// A SYN is abandoned while the log stalls, and its retransmission bypasses the log.
 #[test]
 #[ignore = "slow: make test-full"]

@@ -191,7 +191,7 @@ impl Recorder {
                 it.has_retired
                     && connections.noted.contains(id)
                     && entry.needs_note()
-                    && it.offering.binary_search(&binding.server).is_err()
+                    && !it.offers(binding.server)
             };
             let mut opens = service.is_ok_and(is_stranded);
             pass.unsettled.extend(opens.then_some(flow.service()));

@@ -78,6 +78,10 @@ pub(super) fn reuses_server(
     if entry.is_busy(now) && !entry.is_inherited() {
         return true;
     }
+    // A removed server is not known to be down. If it is, the client's next SYN leaves it.
+    if entry.may_have_foreign_syn(now) && !service.offers(server) {
+        return true;
+    }
     let is_over = (entry.is_over() && !entry.may_be_alive()) || entry.is_leaving();
     let sticky = connections.sticky().server(entry.flow);
     let has_moved = sticky.is_some_and(|sticky| sticky != server && service.is_healthy(sticky));

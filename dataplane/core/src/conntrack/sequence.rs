@@ -66,13 +66,17 @@ impl Connection {
                 || now >= self.seen + HANDSHAKE_MAX)
     }
 
+    /// Returns whether another ATM may have forwarded a SYN whose copy or SYN-ACK can still arrive.
+    pub(crate) fn may_have_foreign_syn(&self, now: Instant) -> bool {
+        let is_foreign = self.state.is_inherited() || self.state == FlowState::Remote;
+        is_foreign && now < self.seen + REPEAT_WINDOW
+    }
+
     /// Returns whether a SYN with this number leaves it open if the entry's connection has ended.
     /// A retransmitted SYN does not, so that a client whose challenge is lost is still served.
     pub(crate) fn is_doubtful(&self, syn: u32, now: Instant) -> bool {
-        // Another ATM may have forwarded the first SYN, whose SYN-ACK can still arrive.
-        let is_foreign = self.state.is_inherited() || self.state == FlowState::Remote;
-        let is_repeated = (self.trust != Trust::None && self.sequence == syn)
-            || (is_foreign && now < self.seen + REPEAT_WINDOW);
+        let is_repeated =
+            (self.trust != Trust::None && self.sequence == syn) || self.may_have_foreign_syn(now);
         let may_live = self.may_be_alive() || (self.is_open() && !self.is_half_open());
         may_live && !is_repeated && !self.is_refuted() && !self.is_busy(now)
     }

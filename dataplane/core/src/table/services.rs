@@ -722,6 +722,11 @@ impl CompiledService {
         self.serving.binary_search(&server).is_ok()
     }
 
+    /// Returns whether the configuration has the server in this service.
+    pub(crate) fn offers(&self, server: ServerId) -> bool {
+        self.offering.binary_search(&server).is_ok()
+    }
+
     fn weight(&self, server: ServerId) -> Option<u16> {
         let at = self.share.binary_search_by_key(&server, |(id, _)| *id);
         at.ok().map(|at| self.share[at].1)

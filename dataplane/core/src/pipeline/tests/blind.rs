@@ -290,6 +290,26 @@ fn a_reused_port_leaves_a_dead_server_in_the_first_moment_of_a_takeover() {
     assert_eq!(target.server(), Some(ServerId(1)));
 }
 
+/// The queue of a switchover may hold a copy of a SYN that the former owner has forwarded.
+#[test]
+fn a_copy_of_a_syn_stays_at_a_removed_server_after_a_takeover() {
+    let mut target = Target::open(QUORUM);
+    target.send(ACK, INITIAL.wrapping_add(1), b"");
+    target.fail_over();
+    let mut table = nat_table();
+    let mut services = table.services.iter_mut();
+    let service = services.find(|it| it.ports.contains(QUORUM)).unwrap();
+    (service.offering, service.serving) = (vec![ServerId(1)].into(), vec![ServerId(1)].into());
+    service.share = vec![(ServerId(1), 1)].into();
+    target.rig.install(table);
+    target.send(SYN, INITIAL, b"");
+    assert_eq!(target.server(), Some(ServerId(0)));
+    // A client that got no reply from there is served by its next SYN (P12).
+    target.sleep(Duration::from_secs(1));
+    target.send(SYN, INITIAL, b"");
+    assert_eq!(target.server(), Some(ServerId(1)));
+}
+
 /// A proxy reuses its ports all the time, so its entries never become idle. Its firewall drops the
 /// challenges, so it retransmits each SYN.
 #[test]
