@@ -28,6 +28,7 @@ pub use app::{
     run_as_first_process, run_helper, run_process, stop_signals,
 };
 pub use host::allocator::limit_allocator;
+pub use host::startup_pages::release_startup_pages;
 pub use host::workers::runtime;
 pub use host::{
     BgpStream, Caller, Change, CheckThread, ConnectOptions, ConnectionInfo, EthernetLink,

@@ -15,6 +15,9 @@ use sd_notify::NotifyState;
 /// The time that the exit waits for work on files. On a hung file system, that never ends.
 const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The time in which a daemon that is ready joins its group, and loads its BPF programs.
+const STARTUP: Duration = Duration::from_secs(5);
+
 /// Run this host as an ATM, a server or both, as the configuration says.
 #[derive(Debug, Parser)]
 #[command(name = "atmd", version)]
@@ -99,6 +102,10 @@ async fn run_daemon(settings: Settings) -> Result<(), Failure> {
     app.reload_at(hangup);
     // These notifications have no effect outside systemd.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
+    tokio::spawn(async {
+        tokio::time::sleep(STARTUP).await;
+        node::release_startup_pages();
+    });
     let describe = app.role_describer();
     let mut outcome = Ok(());
     app.run(async {

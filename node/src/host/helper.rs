@@ -285,6 +285,7 @@ pub(crate) fn serve(settings: Settings, path: &Path) -> io::Result<()> {
     drop(entered);
     let (daemon, settings) = (io::stdin(), Arc::new(settings));
     send(&daemon, &(), None)?;
+    super::startup_pages::release_startup_pages();
     let slots = Arc::new(Semaphore::new(REQUESTS_MAX));
     while let Ok(slot) = runtime.block_on(Arc::clone(&slots).acquire_owned()) {
         let (request, socket) = match receive(&daemon) {

@@ -37,6 +37,7 @@ mod rate_limit;
 pub(crate) mod realtime;
 pub(crate) mod routing;
 mod socket;
+pub(crate) mod startup_pages;
 mod static_network;
 pub(crate) mod tcp_sockets;
 pub(crate) mod user;
