@@ -42,6 +42,9 @@ RESULTS = $(TARGET)/test-results
 # The benchmarks have targets of their own. They enable no further feature of any dependency.
 CRATES = --workspace --exclude bench
 
+# The last release, from which the tests of an upgrade begin.
+RELEASED = e3ea6baa
+
 .PHONY: $(shell sed -n 's/^\([a-z0-9 -]*\):.*/\1/p' Makefile)
 
 help: ## this list; docs/TESTING.md has the details
@@ -187,7 +190,7 @@ accept-cargo = $(call accept,machines rust git,cargo)
 accept-firewalls = $(call accept,machines,firewalls)
 accept-ansible = $(call accept,machines ansible-core openssh-client,ansible)
 accept-container = $(call accept,machines podman runc docker-compose,container)
-accept-upgrade = export ATM_FROM=$(FROM); $(call accept,machines git,upgrade)
+accept-upgrade = export ATM_FROM=$(or $(FROM),$(RELEASED)); $(call accept,machines git,upgrade)
 accept-systems = $(if $(ATM_DEB),,$(MAKE) deb &&) \
   export ATM_DEB=$(or $(ATM_DEB),$$(ls -t $(PACKAGES)/atm_*_$(ARCH).deb | head -n 1)) && \
   $(call accept,mmdebstrap e2fsprogs qemu-system-$(if $(filter arm64,$(ARCH)),arm,x86),systems)
@@ -257,12 +260,12 @@ matrix: build ## each fault in each shape, beside keepalived; MATRIX='--shape pa
 
 # An upgrade begins with this daemon. By default, it is built from the commit of the last release,
 # in a directory of its own, because cargo would mistake one tree's build for the other's.
-PREVIOUS_DIR = $(abspath $(TARGET))/previous-$(shell git log -1 --format=%h -- chaos-tests/released)
+PREVIOUS_DIR = $(abspath $(TARGET))/previous-$(RELEASED)
 PREVIOUS ?= $(PREVIOUS_DIR)/target/debug/atmd
 planned: build ## each planned operation on each kind of host; takes MATRIX, and PREVIOUS for an older atmd
 	@$(INSTALL) lab bird2 git
 	test -x $(PREVIOUS) || { mkdir -p $(PREVIOUS_DIR) && \
-	  git archive $(lastword $(subst -, ,$(PREVIOUS_DIR))) | tar -xC $(PREVIOUS_DIR) && cd $(PREVIOUS_DIR) && \
+	  git archive $(RELEASED) | tar -xC $(PREVIOUS_DIR) && cd $(PREVIOUS_DIR) && \
 	  cargo build --locked --target-dir target $(CRATES) --bin atmd; }
 	$(CHAOS) matrix --suite planned --previous $(PREVIOUS) --dir $(TARGET)/planned $(MATRIX)
 

@@ -3,7 +3,7 @@
 Run with `make acceptance ONLY=upgrade`.
 
 $ATM_FROM is a git revision, whose own Makefile builds the old package, or the path of a package.
-It defaults to the last release. machines.py says which package is the new one.
+make sets it to the last release. machines.py says which package is the new one.
 """
 
 import os
@@ -30,9 +30,6 @@ def git(*argv, **options):
 def build_old_package(wanted):
     if wanted.endswith(".deb"):
         return Path(wanted).resolve(strict=True)
-    # Until there is a release, the oldest build that counts is the one that froze the formats.
-    wanted = (wanted or git("describe", "--abbrev=0", "--match=v*", "HEAD^", check=False)
-              or git("log", "-1", "--format=%H", "--", "chaos-tests/released"))
     commit = git("rev-parse", "--verify", f"{wanted}^{{commit}}")
     package = TARGET / "upgrade" / f"{commit}.deb"
     if not package.exists():
@@ -62,7 +59,7 @@ def setUpModule():
     global OLD, NEW
     if os.geteuid() != 0:
         raise unittest.SkipTest("the acceptance tests need root")
-    OLD, NEW = build_old_package(os.environ.get("ATM_FROM", "")), build_newer_package()
+    OLD, NEW = build_old_package(os.environ["ATM_FROM"]), build_newer_package()
 
 
 class Upgrade(ClusterCase):
