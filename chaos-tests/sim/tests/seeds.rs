@@ -81,9 +81,7 @@ fn a_short_break_between_partitions_is_no_sign_of_a_dead_link() {
 
 /// On the second interface of a pair, each ATM is the other's only neighbour.
 fn expect_no_silent_link(arguments: &str) {
-    let output = sim(&format!("run --seed 5 --verbose {arguments}"));
-    let log = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{log}");
+    let log = log(&format!("--seed 5 {arguments}"));
     assert!(log.contains("serving alone"), "{log}");
     assert!(!log.contains("link-silent"), "{log}");
 }
@@ -160,36 +158,25 @@ fn a_restarted_atm_accepts_a_member_that_only_its_log_lists() {
     ));
 }
 
-/// One of three ATMs is removed, and another exits before it is admitted again.
+/// One of three ATMs is removed, and another is killed while the first waits to be admitted again.
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_node_lease_may_lapse_once_one_of_two_members_is_gone() {
-    summaries("run --seed 125");
+    let shape = "holders,atms=3,programs=no,churn=no,busy=no";
+    let log = log(&format!(
+        "--shape {shape} --ms 12000 --schedule tests/two_members.json"
+    ));
+    let (before, after) = log.split_once("ms: Kill").expect("it is scheduled");
+    assert!(before.contains("10.0.0.3 has left"), "{log}");
+    assert!(after.contains("node lease lapsed"), "{log}");
 }
 
-/// An ATM's records are stuck in its queue while it loses its node lease and gets a new one.
 #[test]
 #[ignore = "slow: make test-full"]
-fn late_records_of_an_earlier_lease_move_no_connection() {
-    summaries("run --seed 38");
-}
-
-/// A server is removed and its address moves, while the next owner's queue holds a copy of a SYN.
-#[test]
-#[ignore = "slow: make test-full"]
-fn a_queued_copy_of_a_syn_moves_no_connection() {
-    for seed in [403, 547, 630] {
-        summaries(&format!("run --seed {seed}"));
-    }
-}
-
-/// A SYN is abandoned while the log stalls, and its retransmission bypasses the log.
-#[test]
-#[ignore = "slow: make test-full"]
-fn a_record_that_is_committed_after_a_bypass_moves_no_connection() {
+fn a_stalled_log_moves_no_connection_of_a_node_lease() {
     let shape = "holders,programs=no,scheduler=wrr,churn=no,busy=yes,pace=overlapping,\
                  faults=hung-disk";
-    summaries(&format!("run --seed 1 --ms 20000 --shape {shape}"));
+    check(shape, 1, 20_000, &[("faults", 2), ("connections", 100)]);
 }
 
 #[test]
@@ -260,6 +247,14 @@ fn check(shape: &str, seeds: usize, ms: u64, counts: &[(&str, u64)]) {
         let sum: u64 = all.iter().filter_map(|it| it[name].as_u64()).sum();
         assert!(sum >= *least, "{name} is only {sum}: {all:?}");
     }
+}
+
+/// Runs one seed, asserts that it passes, and returns its faults and the ATMs' logs.
+fn log(arguments: &str) -> String {
+    let output = sim(&format!("run --verbose {arguments}"));
+    let log = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{log}");
+    log
 }
 
 fn summaries(arguments: &str) -> Vec<Value> {

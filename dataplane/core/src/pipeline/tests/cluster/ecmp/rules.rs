@@ -304,6 +304,19 @@ fn a_record_of_a_dead_server_is_replaced_after_its_users_have_left() {
 }
 
 #[test]
+fn a_copy_of_a_syn_at_another_atm_stays_at_a_removed_server() {
+    let mut cluster = Cluster::new("wrr");
+    let first = cluster.after_commit(0, &segment(7, SYN));
+    cluster.at_once(0, &segment(7, ACK));
+    let mut weights = [1, 1, 0];
+    weights[first] = REMOVED;
+    cluster.set_weights(weights);
+    cluster.wait(SECOND / 4);
+    assert_eq!(cluster.after_commit(1, &segment(7, SYN)), first);
+    assert_eq!(cluster.at_once(0, &segment(7, ACK)), first);
+}
+
+#[test]
 fn a_closed_connection_leaves_a_drained_server_with_its_next_syn() {
     let mut cluster = Cluster::new("wrr");
     let first = cluster.after_commit(0, &segment(7, SYN));
