@@ -213,10 +213,10 @@ fn roles_swap(layout: &Layout) {
 
 tests! {
     roles_swap_by_tunnel: roles_swap(&V4);
-    roles_swap_with_both_versions_inside_of_ipv6: roles_swap(&BOTH_IN_V6);
 }
 
 slow_tests! {
+    roles_swap_with_both_versions_inside_of_ipv6: roles_swap(&BOTH_IN_V6);
     // For a server on an ATM, both the active ATM and the server role treat `direct` as `tunnel`.
     roles_swap_where_the_file_says_direct: roles_swap(&DIRECT);
     roles_swap_with_both_versions_inside_of_ipv4: roles_swap(&BOTH_IN_V4);

@@ -107,12 +107,12 @@ fn assert_one_owner_in_turn(
 
 tests! {
     the_active_atm_is_killed_and_returns: fail_over(Spec::new(3, 3), Fault::KILL);
-    the_active_atm_is_stopped_and_continued: fail_over(Spec::new(3, 3), Fault::STOP);
     the_active_atm_is_cut_off_from_the_others_and_sees_the_clients:
         fail_over(Spec::new(3, 3), Fault::CUT_PEERS);
 }
 
 slow_tests! {
+    the_active_atm_is_stopped_and_continued: fail_over(Spec::new(3, 3), Fault::STOP);
     the_active_atm_is_cut_off_from_everybody: fail_over(Spec::new(3, 3), Fault::CUT);
     a_planned_switchover: fail_over(Spec::new(3, 3), Fault::SWITCHOVER);
     on_pnet_the_active_atm_is_stopped_and_continued:

@@ -98,10 +98,10 @@ fn barrier_holds_under(fault: Fault) {
 
 tests! {
     the_catch_up_barrier_holds_when_the_active_atm_is_killed: barrier_holds_under(Fault::KILL);
-    the_catch_up_barrier_holds_at_a_planned_switchover: barrier_holds_under(Fault::SWITCHOVER);
 }
 
 slow_tests! {
+    the_catch_up_barrier_holds_at_a_planned_switchover: barrier_holds_under(Fault::SWITCHOVER);
     the_catch_up_barrier_holds_when_the_active_atm_is_stopped: barrier_holds_under(Fault::STOP);
     the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_the_others:
         barrier_holds_under(Fault::CUT_PEERS);

@@ -56,8 +56,9 @@ fn survives_a_crash(shape: &Shape, on: On) {
 }
 
 macro_rules! shapes {
-    ($($test:ident: $shape:literal, $on:ident;)*) => {
+    ($($(#[$attribute:meta])? $test:ident: $shape:literal, $on:ident;)*) => {
         $(#[test]
+        $(#[$attribute])?
         fn $test() {
             survives_a_crash(&matrix::shape($shape).unwrap().unwrap(), On::$on);
         })*
@@ -71,12 +72,17 @@ macro_rules! shapes {
 
 shapes! {
     a_pair: "pair", Active;
+    #[ignore = "slow: make test-full"]
     a_pair_with_a_witness: "pair-witness", Active;
+    #[ignore = "slow: make test-full"]
     a_pair_with_an_uplink: "pair-uplink", Active;
+    #[ignore = "slow: make test-full"]
     a_pair_with_a_management_network: "pair-management", Active;
     a_pair_with_two_owners: "pair-two-owners", Active;
     an_address_on_two_of_three_atms: "two-of-three", Backup;
+    #[ignore = "slow: make test-full"]
     three_atms_by_tunnel: "tunnel", Active;
+    #[ignore = "slow: make test-full"]
     three_atms_by_nat: "nat", Active;
     three_atms_with_bgp: "bgp", Active;
     three_atms_behind_ecmp: "ecmp", Active;
