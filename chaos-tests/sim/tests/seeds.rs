@@ -67,6 +67,15 @@ fn a_pair_forwards_without_a_gap_after_a_short_partition() {
     check(shape, 1, 20_000, &[("ownerships", 3)]);
 }
 
+/// Between the end of a stall and the merge of the fork, no ATM is missing.
+#[test]
+fn a_change_that_meets_a_slow_disk_is_never_refused_for_good() {
+    let shape = "pair,busy=yes,programs=no,churn=no,faults=slow-disk";
+    let log = log(&format!("--shape {shape} --ms 6000"));
+    assert!(log.contains("is rejoining its majority"), "{log}");
+    assert!(!log.contains("serves alone, so it accepts no"), "{log}");
+}
+
 #[test]
 fn isolated_ports_are_not_taken_for_dead_links() {
     expect_no_silent_link("--shape pair --ms 9000 --schedule tests/isolated_ports.json");

@@ -74,6 +74,9 @@ fn refused_alone(node: &Node) -> Status {
             "no majority of the ATMs can write to its log in time; check their disks",
         );
     }
+    if !node.lacks_voters() {
+        return errors::try_again("this ATM has served alone, and is rejoining its majority");
+    }
     errors::with_reason(SERVES_ALONE, ProposeError::Alone.to_string())
 }
 
