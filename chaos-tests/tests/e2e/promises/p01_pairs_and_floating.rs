@@ -18,6 +18,13 @@ fn start() -> Option<TestCluster> {
     Some(cluster)
 }
 
+/// Like [`start`], for a test that kills both ATMs. Only a record survives that (ADR-0066).
+fn start_recorded() -> Option<TestCluster> {
+    let cluster = start()?;
+    cluster.wait_for_records(&cluster.active_and_backup().1, 6);
+    Some(cluster)
+}
+
 /// Waits until the ATM on `host` reports that it is active.
 fn wait_until_active(cluster: &TestCluster, host: &str) -> Status {
     let name = Some(cluster.name_of(host));
@@ -62,7 +69,7 @@ fn a_takeover_needs_the_tie_breaker_and_a_lone_atm_only_a_neighbour() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn one_atm_of_a_pair_serves_after_a_cold_start() {
-    let Some(cluster) = start() else {
+    let Some(cluster) = start_recorded() else {
         return;
     };
     let (active, backup) = cluster.active_and_backup();
@@ -79,7 +86,7 @@ fn one_atm_of_a_pair_serves_after_a_cold_start() {
 /// The gateway forwards one IP version, sends redirects and is a stateful firewall. The ATMs'
 /// kernels take nothing from it. The backup must wait, also after a restart, until the other dies.
 fn isolated_ports_are_no_split_brain(forwarding: &str) {
-    let Some(cluster) = start() else {
+    let Some(cluster) = start_recorded() else {
         return;
     };
     let firewall = |hook: &str, rules: &str| {
