@@ -146,7 +146,11 @@ fn every_method_is_served_and_every_mistake_has_its_status() {
     for method in JSON_METHODS {
         let unknown = curl("ada", method.name, r#"--json '{"typo": 1}'"#);
         cluster.expect(&unknown, "unknown field `typo`");
-        cluster.expect(&curl("serv1", method.name, "--json {}"), "HTTP/1.1 403");
+        let of_server = match method.name {
+            "ChangeOwnServer" => "HTTP/1.1 200",
+            _ => "HTTP/1.1 403",
+        };
+        cluster.expect(&curl("serv1", method.name, "--json {}"), of_server);
         if !method.is_read_only {
             cluster.expect(&curl("ada", method.name, ""), "HTTP/1.1 405");
         }

@@ -177,18 +177,19 @@ fn a_failed_check_moves_a_preferred_address_although_no_server_answers() {
                 VirtualHost 10.1.0.101 prefer=10.1.0.2\n AddServerPool p\nEndVirtualHost";
     apply(&cluster, farm, CHECK);
     let owner = |status: &Status| {
-        let all_fail = status.atms.iter().all(|atm| !atm.fault.is_empty());
+        let summary = &status.assessment.as_ref()?.summary;
+        let is_down = summary.contains("no server of web is up");
         let mut places = status.addresses.iter();
         let place = places.find(|it| it.address == "10.1.0.101" && it.moving_to.is_empty())?;
-        (all_fail && !place.holder.is_empty()).then(|| place.holder.clone())
+        (is_down && !place.holder.is_empty()).then(|| place.holder.clone())
     };
     let owner_other_than = |old: &str| {
         let has_moved = |status: &Status| owner(status).is_some_and(|it| it != old);
         let status = cluster.wait_for_status("an owner", &["atm1"], has_moved);
         owner(&status).unwrap()
     };
-    // The ATMs notice the dead server seconds apart, so any of them may have the address by now.
     let first = owner_other_than("");
+    assert_eq!(first, "10.1.0.2");
     cluster.set(&first.replace("10.1.0.", "fail-atm"), true);
     owner_other_than(&first);
 }
